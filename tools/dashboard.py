@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 COLUMNS, WIDTH, HEIGHT = 3, 8, 8  # A Grafana row is 24 units wide.
+_GATEWAY = "mailraft_gateway"
 
 
 @dataclass(frozen=True)
@@ -157,7 +158,68 @@ ROWS: dict[str, list[Panel]] = {
             {"{{instance}}": "mailraft_disk_free_bytes / mailraft_disk_total_bytes"},
         ),
     ],
+    "Gateways": [
+        Panel("Ready", "short", {"{{instance}}": 'mailraft_ready{process="gateway"}'}),
+        Panel(
+            "LMTP recipients",
+            "ops",
+            {"{{outcome}}": _rate(f"{_GATEWAY}_lmtp_recipients_total", "outcome")},
+        ),
+        Panel(
+            "Connections",
+            "short",
+            {
+                "{{door}}": f"sum by (door) ({_GATEWAY}_connections)",
+                "{{door}} refused in 5 minutes": "sum by (door) "
+                f"(increase({_GATEWAY}_connections_refused_total[5m]))",
+            },
+        ),
+        Panel(
+            "Logins",
+            "ops",
+            {"{{door}} {{outcome}}": _rate(f"{_GATEWAY}_logins_total", "door, outcome")},
+        ),
+        Panel(
+            "Login back ends",
+            "reqps",
+            {
+                "{{backend}} {{outcome}}": _rate(
+                    f"{_GATEWAY}_login_backend_requests_total", "backend, outcome"
+                )
+            },
+        ),
+        Panel(
+            "Login back end latency, p99",
+            "s",
+            {"{{backend}}": _quantile(0.99, f"{_GATEWAY}_login_backend_seconds", "backend")},
+        ),
+        Panel(
+            "IMAP latency, p99",
+            "s",
+            {"{{command}}": _quantile(0.99, f"{_GATEWAY}_imap_command_seconds", "command")},
+        ),
+        Panel(
+            "Queue attempts",
+            "ops",
+            {"{{kind}} {{outcome}}": _rate(f"{_GATEWAY}_queue_attempts_total", "kind, outcome")},
+        ),
+        Panel(
+            "Age of queue entries, p99",
+            "s",
+            {"{{kind}}": _quantile(0.99, f"{_GATEWAY}_queue_delay_seconds", "kind")},
+        ),
+    ],
     "Processes": [
+        Panel(
+            "Time until a certificate expires",
+            "s",
+            {
+                "cluster: {{kind}}": "min by (kind) "
+                "(mailraft_certificate_expiry_timestamp_seconds) - time()",
+                "{{file}}": "min by (file) "
+                f"({_GATEWAY}_certificate_expiry_timestamp_seconds) - time()",
+            },
+        ),
         Panel("Event loop lag", "s", {"{{instance}}": "mailraft_loop_lag_seconds"}),
         Panel("Clock skew", "s", {"{{instance}}": "mailraft_clock_skew_seconds"}),
         Panel(

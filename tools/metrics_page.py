@@ -6,6 +6,7 @@ from typing import Any, cast
 
 from prometheus_client import CollectorRegistry
 
+from mailraft.cluster.process.process_metrics import MailCertificateCollector, ProcessCollector
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.common.metrics import NodeMetrics
@@ -19,6 +20,7 @@ from mailraft.router.aio.batching import BatchCounts
 from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.core.hedging import HedgingPolicy
 from mailraft.router.core.retries import RetryState
+from mailraft.wire.credentials import Insecure
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 
 PAGE = """\
@@ -32,6 +34,7 @@ bytes. Every label has a bounded set of values, and no label contains an account
 address. See [observability.md](observability.md) for the dashboard and the alerts.
 """
 CHAPTERS = (
+    "Every process",
     "Calls served by any process",
     "Node",
     "Router",
@@ -42,7 +45,9 @@ CHAPTERS = (
 
 def build_registries() -> list[CollectorRegistry]:
     """Return one registry per section of CHAPTERS, with the metrics of that section."""
-    calls, node, router, gateway, client = (CollectorRegistry() for _ in CHAPTERS)
+    process, calls, node, router, gateway, client = (CollectorRegistry() for _ in CHAPTERS)
+    process.register(ProcessCollector(dict, Insecure()))
+    gateway.register(MailCertificateCollector(list))
     RpcMetrics(calls)
     NodeMetrics(node)
     GatewayMetrics(gateway)
@@ -62,7 +67,7 @@ def build_registries() -> list[CollectorRegistry]:
     dispatcher = cast("Any", _fake_dispatcher())
     router.register(DispatchCollector(lambda: dispatcher))
     client.register(DispatchCollector(lambda: dispatcher, "mailraft_client"))
-    return [calls, node, router, gateway, client]
+    return [process, calls, node, router, gateway, client]
 
 
 def _fake_dispatcher() -> SimpleNamespace:

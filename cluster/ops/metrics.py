@@ -86,20 +86,20 @@ async def scrape(address: str) -> Scrape:
     return Scrape(asyncio.get_running_loop().time(), parse(page))
 
 
-async def fetch_page(address: str) -> str | None:
-    """Fetch the text of the /metrics page, or return None if the request fails."""
+async def fetch_page(address: str, path: str = "/metrics") -> str | None:
+    """Fetch a page of a process's monitoring endpoint, or return None if the request fails."""
     host, port = split_address(address)
     try:
         async with asyncio.timeout(DEADLINE_S):
             reader, writer = await asyncio.open_connection(host, port)
             try:
-                writer.write(f"GET /metrics HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
+                writer.write(f"GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
                 page = await _read_page(reader)
             finally:
                 writer.close()
     except (OSError, TimeoutError):
         return None
-    return page.partition(b"\r\n\r\n")[2].decode()
+    return page.partition(b"\r\n\r\n")[2].decode(errors="replace")
 
 
 def parse(page: str) -> dict[str, dict[Labels, float]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import importlib
 import resource
 import secrets
 import signal
@@ -30,6 +31,7 @@ from mailraft.cluster.process.settings import (
     RouterSettings,
     ServerSettings,
 )
+from mailraft.cluster.process.settings.fields import require_extra
 from mailraft.wire import tracing
 from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
 from mailraft.wire.server.access import Role
@@ -67,6 +69,7 @@ class ManagedServer(Protocol):
 
 def run_node(settings: NodeSettings) -> int:
     """Run a storage node until it receives a stop signal, and return the exit status."""
+    check_extras(settings)
     key = _configure_logs(settings, process="node", node=settings.node)
     from mailraft.node.common.interfaces import LogCorruptError
     from mailraft.node.engine.errors import EngineError
@@ -77,17 +80,19 @@ def run_node(settings: NodeSettings) -> int:
 
 def run_router(settings: RouterSettings) -> int:
     """Run a router until it receives a stop signal, and return the exit status."""
+    check_extras(settings)
     _configure_logs(settings, process="router")
     return _run(_serve(lambda: _RouterProcess(settings), settings))
 
 
 def run_gateway(settings: GatewaySettings) -> int:
     """Run a gateway until it receives a stop signal, and return the exit status."""
+    check_extras(settings)
     key = _configure_logs(settings, process="gateway")
     from mailraft.cluster.process.gateway import GatewayProcess
 
     certificate = choose_gateway_certificate(settings)
-    load_credentials(settings, certificate)  # Fail early with the name of any missing file.
+    load_credentials(settings)  # Fail early with the name of any missing file.
     return _run(_serve(lambda: GatewayProcess(settings, certificate, key), settings))
 
 
@@ -113,11 +118,34 @@ def read_log_key(path: Path) -> bytes:
     return key
 
 
-def load_credentials(settings: ProcessSettings, default_name: str) -> AnyCredentials:
+def check_extras(settings: ProcessSettings) -> None:
+    """Raise SettingsError if a package is missing that the process imports only later."""
+    if isinstance(settings, NodeSettings):
+        for module in ("rocksdict", "pysyncobj"):
+            require_extra("node", module, "node", "a storage node")
+    if settings.trace_address is not None:
+        try:
+            importlib.import_module("mailraft.cluster.process.traces")
+        except ImportError as error:
+            raise SettingsError(
+                f"bad setting trace_address: tracing requires mailraft[tracing] ({error})"
+            ) from None
+
+
+def get_identity(settings: ProcessSettings) -> str:
+    """Return node-NUMBER, router or gateway."""
+    if isinstance(settings, NodeSettings):
+        return f"node-{settings.node}"
+    return "gateway" if isinstance(settings, GatewaySettings) else "router"
+
+
+def load_credentials(settings: ProcessSettings) -> AnyCredentials:
     """Load the TLS credentials of this process. Raises SettingsError or CertificateError."""
     if settings.insecure:
         return Insecure()
-    directory, name = settings.certs_folder, settings.certificate or default_name
+    directory, name = settings.certs_folder, settings.certificate or get_identity(settings)
+    if isinstance(settings, GatewaySettings):
+        name = choose_gateway_certificate(settings)
     assert directory is not None  # Guaranteed by the validation of the settings.
     for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
         if not (directory / file).is_file():
@@ -170,7 +198,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         data_dir=settings.data_dir,
         listen_address=settings.listen_address,
         peer_address=settings.peer_address,
-        credentials=load_credentials(settings, f"node-{settings.node}"),
+        credentials=load_credentials(settings),
         store=StoreOptions(
             block_cache_bytes=settings.block_cache_bytes, memtable_bytes=settings.memtable_bytes
         ),
@@ -198,7 +226,7 @@ class _RouterProcess:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._settings = settings
         self._map = mapfile.load(settings.map_file)
-        self._credentials = load_credentials(settings, "router")
+        self._credentials = load_credentials(settings)
         self._running: RouterServer | None = None
 
     def checks(self) -> Mapping[str, str]:
@@ -299,12 +327,8 @@ async def _export_traces(settings: ProcessSettings) -> AsyncIterator[None]:
     if settings.trace_address is None:
         yield
         return
-    try:
-        from mailraft.cluster.process import traces
-    except ImportError as error:
-        raise SettingsError(
-            f"bad setting trace_address: tracing requires mailraft[tracing] ({error})"
-        ) from None
+    from mailraft.cluster.process import traces
+
     kind = "gateway" if isinstance(settings, GatewaySettings) else "router"
     service = f"mailraft-{getattr(settings, 'node', kind)}"
     provider = traces.create_provider(settings.trace_address, settings.trace_share, service)
@@ -325,20 +349,23 @@ async def _serve_probes(
     if address is None:
         yield
         return
-    from mailraft.cluster.process.probes import ProbeServer
+    from prometheus_client import REGISTRY
 
-    if isinstance(settings, GatewaySettings):
-        default_name = choose_gateway_certificate(settings)
-    else:
-        default_name = f"node-{settings.node}" if isinstance(settings, NodeSettings) else "router"
+    from mailraft.cluster.process.probes import ProbeServer
+    from mailraft.cluster.process.process_metrics import ProcessCollector
+
+    credentials = load_credentials(settings)
     probes = ProbeServer(checks)
     try:
-        await probes.start(address, load_credentials(settings, default_name))
+        await probes.start(address, credentials)
     except OSError as error:
         raise _build_listen_error("metrics_address", address, error.strerror) from error
+    collector = ProcessCollector(checks, credentials)
+    REGISTRY.register(collector)
     try:
         yield
     finally:
+        REGISTRY.unregister(collector)
         await probes.stop()
 
 

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Mapping
 from datetime import UTC
 from functools import partial
-from importlib.util import find_spec
 from ipaddress import ip_network
 from zoneinfo import ZoneInfo
 
@@ -15,7 +14,9 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.login_backends import build_login_options
+from mailraft.cluster.process.process_metrics import MailCertificateCollector
 from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.cluster.process.settings.fields import read_secret, require_extra
 from mailraft.cluster.process.sieve_settings import build_sieve_settings
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.tls import CertificateLoadError, ServerTls
@@ -67,7 +68,7 @@ class GatewayProcess:
         self._has_audit_file = settings.audit_file is not None
         self._log_key = None if settings.audit_file or settings.log_addresses else log_key
         self._client = AsyncClient(
-            [each.strip() for each in settings.server.split(",")],
+            settings.servers,
             certs=settings.certs_folder,
             name=certificate,
             insecure=settings.insecure,
@@ -117,6 +118,8 @@ class GatewayProcess:
             outgoing=_build_outgoing_policy(settings),
             filtering=load_filter_options(settings, log_key),
         )
+        if (tls := options.tls) is not None:
+            registry.register(MailCertificateCollector(lambda: tls.certificates))
         self._gateway = Gateway(self._client, options)
 
     def checks(self) -> Mapping[str, str]:
@@ -195,21 +198,10 @@ def load_rspamd_endpoint(settings: GatewaySettings) -> RspamdEndpoint | None:
     """
     if not settings.rspamd_url:
         return None
-    if find_spec("aiohttp") is None:
-        raise SettingsError(
-            "bad setting rspamd_url: spam learning needs aiohttp", "pip install 'mailraft[rspamd]'"
-        )
+    require_extra("rspamd_url", "aiohttp", "rspamd", "spam learning")
     if (path := settings.rspamd_password_file) is None:
         return RspamdEndpoint(settings.rspamd_url)
-    problem = f"bad setting rspamd_password_file: {path}"
-    try:
-        password = path.read_text(encoding="utf-8-sig").rstrip("\n")
-    except OSError as error:
-        raise SettingsError(f"{problem}: {error.strerror}") from error
-    except UnicodeDecodeError:
-        raise SettingsError(f"{problem} is not UTF-8") from None
-    if not password or not password.isprintable():
-        raise SettingsError(f"{problem} must contain one line with the password")
+    password = read_secret("rspamd_password_file", path)
     return RspamdEndpoint(settings.rspamd_url, password)
 
 

@@ -4,7 +4,7 @@ groups:
   - name: mailraft
     rules:
       - alert: MailraftProcessDown
-        expr: up{job="mailraft"} == 0
+        expr: up{job="mailraft", process!="gateway"} == 0
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -112,3 +112,85 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} snapshots sent by {{ $labels.instance }} failed in 10 minutes"
+
+  - name: mailraft-certificates
+    rules:
+      - alert: MailraftCertificateExpiring
+        expr: |
+          mailraft_certificate_expiry_timestamp_seconds{kind="process"} - time() < 30 * 86400
+            or mailraft_certificate_expiry_timestamp_seconds{kind="authority"} - time() < 180 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the {{ $labels.kind }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+
+      # ACME clients renew a certificate about 30 days before it expires.
+      - alert: MailraftMailCertificateExpiring
+        expr: mailraft_gateway_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+
+      - alert: MailraftCertificateExpiryImminent
+        expr: |
+          min by (instance) (
+            mailraft_certificate_expiry_timestamp_seconds or mailraft_gateway_certificate_expiry_timestamp_seconds
+          ) - time() < 3 * 86400
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "a certificate of {{ $labels.instance }} has expired or expires within 3 days"
+
+  - name: mailraft-gateways
+    rules:
+      - alert: MailraftGatewayDown
+        expr: up{job="mailraft", process="gateway"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the gateway {{ $labels.instance }} is unreachable"
+
+      - alert: MailraftGatewayNotReady
+        expr: mailraft_ready{process="gateway"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the gateway {{ $labels.instance }} gets no response from the storage nodes"
+
+      # The minimum count keeps one full mailbox on a quiet server from firing the alert.
+      - alert: MailraftDeliveriesDeferred
+        expr: |
+          sum by (instance) (increase(mailraft_gateway_lmtp_recipients_total{outcome="deferred"}[15m]))
+            / sum by (instance) (increase(mailraft_gateway_lmtp_recipients_total[15m])) > 0.1
+          and sum by (instance) (increase(mailraft_gateway_lmtp_recipients_total{outcome="deferred"}[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} defers {{ $value | humanizePercentage }} of its deliveries"
+
+      - alert: MailraftLoginBackendDown
+        expr: |
+          sum by (instance, backend) (rate(mailraft_gateway_login_backend_requests_total{outcome="unavailable"}[5m]))
+            / sum by (instance, backend) (rate(mailraft_gateway_login_backend_requests_total[5m])) > 0.25
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "the login back end {{ $labels.backend }} fails {{ $value | humanizePercentage }} of the requests of {{ $labels.instance }}"
+
+      - alert: MailraftConnectionLimitReached
+        expr: sum by (instance, door) (increase(mailraft_gateway_connections_refused_total[5m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses {{ $labels.door }} connections because it has reached its limit"
+
+      - alert: MailraftGatewayQueueBacklog
+        expr: |
+          sum by (instance, kind) (increase(mailraft_gateway_queue_delay_seconds_count[30m]))
+            - sum by (instance, kind) (increase(mailraft_gateway_queue_delay_seconds_bucket{le="600.0"}[30m])) > 0.5
+          or max by (instance, kind) (mailraft_gateway_queue_poll_failed) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "entries of the {{ $labels.kind }} queue wait for more than 10 minutes on {{ $labels.instance }}"

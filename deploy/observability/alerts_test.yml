@@ -66,3 +66,128 @@ tests:
         exp_alerts:
           - exp_labels: {instance: n1, severity: warning}
             exp_annotations: {summary: "a flush on n1 takes 248.5ms (p99)"}
+
+  # The clock of a test starts at 0, so an expiry time is also the initial remaining lifetime.
+  - name: cluster certificates expire in 20, 2 and 100 days, and a CA in 100 days
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_certificate_expiry_timestamp_seconds{kind="process", instance="n1"}', values: "1728600x10"}
+      - {series: 'mailraft_certificate_expiry_timestamp_seconds{kind="process", instance="n2"}', values: "173400x10"}
+      - {series: 'mailraft_certificate_expiry_timestamp_seconds{kind="authority", instance="n2"}', values: "99999999x10"}
+      - {series: 'mailraft_certificate_expiry_timestamp_seconds{kind="process", instance="n3"}', values: "8640600x10"}
+      - {series: 'mailraft_certificate_expiry_timestamp_seconds{kind="authority", instance="n3"}', values: "8640600x10"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: MailraftCertificateExpiring
+        exp_alerts:
+          - exp_labels: {kind: process, instance: n1, severity: warning}
+            exp_annotations: {summary: "the process certificate of n1 expires in 20d 0h 0m 0s"}
+          - exp_labels: {kind: process, instance: n2, severity: warning}
+            exp_annotations: {summary: "the process certificate of n2 expires in 2d 0h 0m 0s"}
+          - exp_labels: {kind: authority, instance: n3, severity: warning}
+            exp_annotations: {summary: "the authority certificate of n3 expires in 100d 0h 0m 0s"}
+      - eval_time: 10m
+        alertname: MailraftCertificateExpiryImminent
+        exp_alerts:
+          - exp_labels: {instance: n2, severity: critical}
+            exp_annotations: {summary: "a certificate of n2 has expired or expires within 3 days"}
+
+  - name: one of a gateway's mail certificates expires in 2 days, and another gateway's was renewed
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_certificate_expiry_timestamp_seconds{file="a.pem", instance="g1"}', values: "173400x10"}
+      - {series: 'mailraft_gateway_certificate_expiry_timestamp_seconds{file="b.pem", instance="g1"}', values: "1728600x10"}
+      - {series: 'mailraft_certificate_expiry_timestamp_seconds{kind="process", instance="g1"}', values: "99999999x10"}
+      - {series: 'mailraft_gateway_certificate_expiry_timestamp_seconds{file="a.pem", instance="g2"}', values: "173400x7 7776000x2"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: MailraftMailCertificateExpiring
+        exp_alerts:
+          - exp_labels: {file: a.pem, instance: g1, severity: warning}
+            exp_annotations: {summary: "a.pem on g1 expires in 2d 0h 0m 0s"}
+      - eval_time: 10m
+        alertname: MailraftCertificateExpiryImminent
+        exp_alerts:
+          - exp_labels: {instance: g1, severity: critical}
+            exp_annotations: {summary: "a certificate of g1 has expired or expires within 3 days"}
+
+  - name: one gateway is down, one is not ready, and one has restarted
+    interval: 15s
+    input_series:
+      - {series: 'up{job="mailraft", process="gateway", instance="g1"}', values: "1 0x12"}
+      - {series: 'mailraft_ready{process="gateway", instance="g2"}', values: "1 0x12"}
+      - {series: 'up{job="mailraft", process="gateway", instance="g3"}', values: "1x5 0 0 1x6"}
+      - {series: 'mailraft_ready{process="gateway", instance="g3"}', values: "1x5 _ _ 0 1x5"}
+      - {series: 'mailraft_ready{process="node", instance="n1"}', values: "0x13"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MailraftGatewayDown
+        exp_alerts:
+          - exp_labels: {job: mailraft, process: gateway, instance: g1, severity: critical}
+            exp_annotations: {summary: "the gateway g1 is unreachable"}
+      - eval_time: 2m
+        alertname: MailraftProcessDown
+        exp_alerts: []
+      - eval_time: 2m
+        alertname: MailraftGatewayNotReady
+        exp_alerts:
+          - exp_labels: {process: gateway, instance: g2, severity: critical}
+            exp_annotations: {summary: "the gateway g2 gets no response from the storage nodes"}
+
+  - name: one gateway defers half of its mail, and two others retry a few full mailboxes
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_lmtp_recipients_total{outcome="deferred", instance="g1"}', values: "0+5x20"}
+      - {series: 'mailraft_gateway_lmtp_recipients_total{outcome="delivered", instance="g1"}', values: "0+5x20"}
+      - {series: 'mailraft_gateway_lmtp_recipients_total{outcome="deferred", instance="busy"}', values: "0+5x20"}
+      - {series: 'mailraft_gateway_lmtp_recipients_total{outcome="delivered", instance="busy"}', values: "0+500x20"}
+      - {series: 'mailraft_gateway_lmtp_recipients_total{outcome="deferred", instance="quiet"}', values: "0x6 1x6 2x6"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: MailraftDeliveriesDeferred
+        exp_alerts:
+          - exp_labels: {instance: g1, severity: warning}
+            exp_annotations: {summary: "g1 defers 50% of its deliveries"}
+
+  - name: LDAP is down, while the store only rejects passwords
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_login_backend_requests_total{backend="ldap", operation="login", outcome="accepted", instance="g1"}', values: "7x10"}
+      - {series: 'mailraft_gateway_login_backend_requests_total{backend="ldap", operation="login", outcome="unavailable", instance="g1"}', values: "0+3x10"}
+      - {series: 'mailraft_gateway_login_backend_requests_total{backend="store", operation="login", outcome="rejected", instance="g1"}', values: "0+90x10"}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: MailraftLoginBackendDown
+        exp_alerts:
+          - exp_labels: {backend: ldap, instance: g1, severity: critical}
+            exp_annotations: {summary: "the login back end ldap fails 100% of the requests of g1"}
+
+  - name: the IMAP listener is at its limit, and the LMTP listener was long ago
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_connections_refused_total{door="imaps", instance="g1"}', values: "0+2x10"}
+      - {series: 'mailraft_gateway_connections_refused_total{door="lmtp", instance="g1"}', values: "0 9x9"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: MailraftConnectionLimitReached
+        exp_alerts:
+          - exp_labels: {door: imaps, instance: g1, severity: warning}
+            exp_annotations: {summary: "g1 refuses imaps connections because it has reached its limit"}
+
+  - name: old entries are retried on one gateway, one cannot poll, and one is only busy
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_queue_delay_seconds_count{kind="mail", instance="g1"}', values: "0+3x20"}
+      - {series: 'mailraft_gateway_queue_delay_seconds_bucket{kind="mail", instance="g1", le="600.0"}', values: "0+1x20"}
+      - {series: 'mailraft_gateway_queue_poll_failed{kind="mail", instance="g2"}', values: "1x20"}
+      - {series: 'mailraft_gateway_queue_delay_seconds_count{kind="mail", instance="g3"}', values: "0+900x20"}
+      - {series: 'mailraft_gateway_queue_delay_seconds_bucket{kind="mail", instance="g3", le="600.0"}', values: "0+900x20"}
+      - {series: 'mailraft_gateway_queue_poll_failed{kind="mail", instance="g3"}', values: "0x20"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: MailraftGatewayQueueBacklog
+        exp_alerts:
+          - exp_labels: {kind: mail, instance: g1, severity: warning}
+            exp_annotations: {summary: "entries of the mail queue wait for more than 10 minutes on g1"}
+          - exp_labels: {kind: mail, instance: g2, severity: warning}
+            exp_annotations: {summary: "entries of the mail queue wait for more than 10 minutes on g2"}

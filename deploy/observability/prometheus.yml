@@ -1,5 +1,6 @@
-# Scrapes the metrics_address of each process (docs/configuration.md). These addresses are on
-# loopback by default, so run Prometheus or its agent on each host.
+# Scrapes the metrics_address of each process on one host, so run Prometheus or its agent on each
+# host. These are the loopback ports that `mailraft setup` assigns. Further nodes of a host use 7502
+# and so on, and further gateway processes 7512 and so on. The alerts need the label `process`.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -10,7 +11,10 @@ rule_files:
 scrape_configs:
   - job_name: mailraft
     static_configs:
-      - targets: ["127.0.0.1:7501", "127.0.0.1:7502", "127.0.0.1:7503"]
+      - targets: ["127.0.0.1:7501"]
         labels: {process: node}
-      - targets: ["127.0.0.1:7500"]
-        labels: {process: router}
+      - targets: ["127.0.0.1:7511"]
+        labels: {process: gateway}
+      # Only for a host that runs a router:
+      # - targets: ["127.0.0.1:7500"]
+      #   labels: {process: router}

@@ -19,10 +19,10 @@ def check_chain(authority: Path, identity: Path) -> None:
     """
     authorities, chain = _load(authority), _load(identity)
     for each in authorities:
-        if _is_root(each) and not _is_signed_by_any(each, [each]):
+        if _is_root(each) and find_issuer(each, [each]) is None:
             raise CertificateError(f"{authority} is damaged: its self-signature is invalid", _HINT)
     for index, each in enumerate(chain):
-        if not _is_signed_by_any(each, [*chain[index + 1 :], *authorities]):
+        if find_issuer(each, [*chain[index + 1 :], *authorities]) is None:
             raise CertificateError(
                 f"{identity} was not signed by {authority}: one of them is damaged or "
                 "belongs to another cluster",
@@ -47,11 +47,14 @@ def _is_root(certificate: x509.Certificate) -> bool:
         return True
 
 
-def _is_signed_by_any(certificate: x509.Certificate, issuers: Sequence[x509.Certificate]) -> bool:
+def find_issuer(
+    certificate: x509.Certificate, issuers: Sequence[x509.Certificate]
+) -> x509.Certificate | None:
+    """Return the first of `issuers` that has signed the certificate, or None."""
     for issuer in issuers:
         try:
             certificate.verify_directly_issued_by(issuer)
         except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError):
             continue
-        return True
-    return False
+        return issuer
+    return None

@@ -42,6 +42,11 @@ class KeptStore:
     def close(self) -> None:
         self._backend.close()
 
+    def read_identity(self) -> records.StoreIdentity | None:
+        """Return the cluster and node that own the store, or None if it is new."""
+        data = self._backend.get(keys.META, keys.NODE)
+        return None if data is None else records.decode_identity(data)
+
     def groups(self) -> list[GroupId]:
         """Return the groups that have a replica in this store. Raises CorruptionError."""
         rows = self._backend.scan(keys.META, *keys.GROUP_RECORDS)

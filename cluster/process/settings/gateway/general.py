@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import socket
+from typing import Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from mailraft.cluster.process.settings.process import ProcessSettings
 
@@ -28,3 +29,14 @@ class GeneralSettings(ProcessSettings):
     It assumes that no node's clock runs more than 1.25 times as fast as another's, or stops while
     the node is paused. If false, the gateway reads at LINEARIZABLE, which needs no clocks.
     """
+
+    @property
+    def servers(self) -> list[str]:
+        """The addresses in `server`."""
+        return [each.strip() for each in self.server.split(",")]
+
+    @model_validator(mode="after")
+    def _insecure_needs_no_certificates(self) -> Self:
+        if self.insecure and self.certs_folder is not None:
+            raise ValueError("insecure: must not be set together with certs_folder")
+        return self

@@ -183,7 +183,7 @@ def test_a_certificate_outside_its_validity_period(
     class Module:
         datetime, UTC = Clock, dt.UTC
 
-    monkeypatch.setattr(preflight, "dt", Module)
+    monkeypatch.setattr(preflight.certificates, "dt", Module)
     result = _check(node)
     assert result.exit_code == ExitCode.USAGE
     assert "bad setting certs_folder" in result.stderr

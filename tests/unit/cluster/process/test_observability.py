@@ -37,6 +37,9 @@ LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "action",
     "kind",
     "verdict",
+    "file",
+    "backend",
+    "operation",
     "le",
 }
 FOREIGN = {"process_resident_memory_bytes"}

@@ -1,0 +1,1 @@
+"""The checks of `mailraft doctor`, which examine one host from its settings to a delivery."""

@@ -1,0 +1,148 @@
+"""Checks the files, certificates, directories and addresses of a process without starting it.
+
+The checks change no file, do not bind the configured ports, and do not disturb a process that is
+running with the same settings.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from cryptography import x509
+
+from mailraft.cluster.control.topology import mapfile, maps
+from mailraft.cluster.control.topology.addresses import is_loopback, split_address
+from mailraft.cluster.errors import ClusterError, SettingsError
+from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.process import compose
+from mailraft.cluster.process.preflight import certificates, files, listeners
+from mailraft.cluster.process.settings import (
+    ENV_PREFIX,
+    GatewaySettings,
+    NodeSettings,
+    ProcessSettings,
+    ServerSettings,
+    list_environment_names,
+)
+from mailraft.v1 import cluster_pb2
+from mailraft.wire.credentials import Credentials
+from mailraft.wire.server.access import Role
+
+# MAILRAFT_* variables that configure the CLI rather than a server process.
+CLI_VARIABLES = {"server", "certs", "cluster"}
+
+
+def check(settings: ProcessSettings) -> None:
+    """Raise SettingsError for the first setting that would make the process fail or be unusable.
+
+    `settings.load` validates the values themselves. This function does not detect a port or a data
+    directory that is in use. It must not be called from a running event loop.
+    """
+    compose.check_extras(settings)
+    cluster_map = _load_current_map(settings) if isinstance(settings, ServerSettings) else None
+    with _attribute_errors("certs_folder"):
+        credentials = compose.load_credentials(settings)
+        if isinstance(credentials, Credentials):
+            certificates.check_certificate(credentials, compose.get_identity(settings))
+    data_directory = None
+    if isinstance(settings, NodeSettings):
+        assert cluster_map is not None
+        data_directory = settings.data_dir
+        files.check_data_directory(data_directory, cluster_map.cluster_id, settings.node)
+    if settings.log_key_file is not None:
+        compose.read_log_key(settings.log_key_file)
+    if isinstance(settings, GatewaySettings):
+        asyncio.run(_check_gateway(settings))
+    if settings.audit_file is not None:
+        files.check_audit_file(settings.audit_file, data_directory)
+    listeners.check_listeners(settings)
+
+
+async def _check_gateway(settings: GatewaySettings) -> None:
+    """Build the gateway as a start would, which loads every file and extra that it needs."""
+    from prometheus_client import CollectorRegistry
+
+    from mailraft.cluster.process.gateway import GatewayProcess
+
+    for address in settings.servers:
+        try:
+            if not is_loopback(address) and settings.insecure:
+                raise ValueError("must be a loopback address if insecure is set")
+        except ValueError as error:
+            raise SettingsError(f"bad setting server: {error}, not {address!r}") from None
+    certificate = compose.choose_gateway_certificate(settings)
+    gateway = GatewayProcess(settings, certificate, b"", CollectorRegistry())
+    await gateway.stop(0)
+    for path, _ in list_mail_certificates(settings):
+        is_default = path == settings.tls_certificate
+        with _attribute_errors("tls_certificate" if is_default else "tls_certificates"):
+            leaf = x509.load_pem_x509_certificate(path.read_bytes())
+            certificates.check_validity(leaf, path, certificates.MAIL_RENEWAL_HINT)
+
+
+def list_mail_certificates(settings: GatewaySettings) -> list[tuple[Path, Path]]:
+    """Return the file and the key file of each certificate that mail clients may receive."""
+    if settings.tls_certificate is None or settings.tls_key is None:
+        return []
+    others = [(each.certificate, each.key) for each in settings.tls_certificates]
+    return [(settings.tls_certificate, settings.tls_key), *others]
+
+
+def collect_warnings(settings: ProcessSettings) -> list[str]:
+    """Return warnings about settings that allow the process to start but are probably mistakes."""
+    warnings = [
+        f"the environment variable {ENV_PREFIX}{name.upper()} is not a setting of this "
+        "process and is ignored"
+        for name in sorted(
+            list_environment_names() - type(settings).model_fields.keys() - CLI_VARIABLES
+        )
+    ]
+    if isinstance(settings, GatewaySettings) and settings.certs_folder and not settings.insecure:
+        name = compose.choose_gateway_certificate(settings)
+        if authority.read_role(settings.certs_folder, name) is not Role.GATEWAY:
+            warnings.append(
+                f"{name}.pem does not have the gateway role (which, for safety, cannot set "
+                "passwords or delete accounts): create a certificate with `mailraft certs "
+                "issue gateway --role gateway`"
+            )
+    if isinstance(settings, NodeSettings):
+        _, port = split_address(settings.listen_address)
+        nodes = _load_current_map(settings).nodes
+        (known_address,) = (each.address for each in nodes if each.id == settings.node)
+        if split_address(known_address)[1] != port:
+            warnings.append(
+                f"listen_address has port {port}, but the cluster map lists this node at "
+                f"{known_address}"
+            )
+    return warnings
+
+
+def _load_current_map(settings: ServerSettings) -> cluster_pb2.ClusterMap:
+    """Return the cluster map that the process would start with.
+
+    A node prefers the copy in its data directory, if there is one.
+    """
+    with _attribute_errors("map_file"):
+        first = mapfile.load(settings.map_file)
+    if not isinstance(settings, NodeSettings):
+        return first
+    with _attribute_errors("data_dir"):
+        has_stored_map = (settings.data_dir / maps.FILE_NAME).exists()
+    with _attribute_errors("data_dir" if has_stored_map else "node"):
+        return maps.ClusterMaps.open(settings.map_file, settings.node, settings.data_dir).current()
+
+
+@contextmanager
+def _attribute_errors(name: str) -> Iterator[None]:
+    """Report errors in the block as a SettingsError for the setting `name`."""
+    try:
+        yield
+    except ClusterError as error:
+        message = error.message.removeprefix(f"bad setting {name}: ")
+        raise SettingsError(f"bad setting {name}: {message}", error.hint) from error
+    except OSError as error:
+        read_error = f"cannot read {error.filename}: {error.strerror}"
+        raise SettingsError(f"bad setting {name}: {read_error}") from error

@@ -1,0 +1,113 @@
+"""Checks that a process can write its data directory, its audit log and its Unix sockets."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from mailraft.cluster.errors import SettingsError
+
+# systemd creates this directory only while the gateway's unit runs (RuntimeDirectory).
+RUNTIME_DIRECTORY = Path("/run/mailraft")
+LOGS_DIRECTORY = Path("/var/log/mailraft")  # systemd creates it before each start (LogsDirectory).
+SOCKET_PATH_MAX_BYTES = 107  # sun_path without its terminating NUL
+
+
+def check_data_directory(directory: Path, cluster_id: str, node: int) -> None:
+    """Raise SettingsError unless a node can open this data directory, or create it."""
+    from mailraft.node.engine import errors
+    from mailraft.node.engine.files.data_directory import check_identity
+    from mailraft.node.engine.files.kept_store import KeptStore
+    from mailraft.node.engine.records import StoreIdentity
+    from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE
+
+    database = directory / DATABASE_DIRECTORY
+    _check_writable("data_dir", directory)
+    _check_writable("data_dir", database)
+    # A node that root has started once leaves files that its own user cannot open.
+    for path in (directory / WATERMARK_FILE, *database.glob("*")):
+        if not os.access(path, os.R_OK | os.W_OK) and path.exists():
+            raise SettingsError(
+                f"bad setting data_dir: {path} is not writable by this user",
+                f"make the user of the process the owner of everything in {directory}",
+            )
+    if not (database / "CURRENT").exists():
+        return
+    try:
+        with _link_database(database) as links, closing(KeptStore(links)) as store:
+            if (owner := store.read_identity()) is not None:
+                check_identity(owner, StoreIdentity(cluster_id, node), str(directory))
+    except (
+        errors.WrongClusterDirectoryError,
+        errors.WrongNodeError,
+        errors.UnknownRecordFormatError,
+    ) as error:
+        raise SettingsError(f"bad setting data_dir: {error}") from error
+    except (errors.EngineError, OSError):
+        # A running node may delete a file while it is being read, and a node with a damaged store
+        # starts and rebuilds the store from its peers.
+        pass
+
+
+@contextmanager
+def _link_database(database: Path) -> Iterator[Path]:
+    """Yield a temporary directory with a link to each of RocksDB's files.
+
+    rocksdict rewrites its own configuration file even if it opens a database read-only, which must
+    not happen in the directory of a running node.
+    """
+    with tempfile.TemporaryDirectory(prefix="mailraft-check-") as directory:
+        for path in database.absolute().iterdir():
+            if path.suffix == ".json":
+                shutil.copy(path, directory)
+            else:
+                Path(directory, path.name).symlink_to(path)
+        yield Path(directory)
+
+
+def check_audit_file(path: Path, data_directory: Path | None) -> None:
+    """Raise SettingsError unless lines can be appended to the audit log.
+
+    A process creates the file but not its directory, except that a node creates `data_directory`.
+    """
+    if not os.path.exists(path):  # noqa: PTH110  # Path.exists raises PermissionError
+        _check_writable("audit_file", path.parent)
+    if path.is_dir():
+        raise SettingsError(f"bad setting audit_file: {path} is a directory")
+    if path.exists() and not os.access(path, os.W_OK):
+        raise SettingsError(f"bad setting audit_file: {path} is not writable by this user")
+    created = (
+        LOGS_DIRECTORY,
+        *((data_directory, *data_directory.parents) if data_directory else ()),
+    )
+    if not path.parent.exists() and path.parent not in created:
+        raise SettingsError(f"bad setting audit_file: the directory {path.parent} does not exist")
+
+
+def _check_writable(name: str, directory: Path) -> None:
+    """Raise SettingsError unless the directory is writable or can be created."""
+    # Path.exists would raise PermissionError.
+    existing = next(filter(os.path.exists, (directory, *directory.absolute().parents)))
+    if not existing.is_dir():
+        raise SettingsError(f"bad setting {name}: {existing} is not a directory")
+    if not os.access(existing, os.W_OK | os.X_OK):
+        raise SettingsError(f"bad setting {name}: {existing} is not writable by this user")
+
+
+def check_socket_path(name: str, path: Path) -> None:
+    """Raise SettingsError unless a Unix socket can be created at the path."""
+    if len(os.fsencode(path)) > SOCKET_PATH_MAX_BYTES:
+        raise SettingsError(
+            f"bad setting {name}: a socket path is limited to {SOCKET_PATH_MAX_BYTES} bytes"
+        )
+    if not os.path.exists(path.parent):  # noqa: PTH110  # Path.exists raises PermissionError
+        if path.parent == RUNTIME_DIRECTORY:
+            return
+        raise SettingsError(f"bad setting {name}: the directory {path.parent} does not exist")
+    _check_writable(name, path.parent)
+    if path.exists() and not path.is_socket():
+        raise SettingsError(f"bad setting {name}: {path} exists and is not a socket")

@@ -1,0 +1,93 @@
+"""The metrics about the readiness of a process and the expiry of its certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from cryptography import x509
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from mailraft.cluster.ops.certs.signatures import find_issuer
+from mailraft.wire.credentials import AnyCredentials, Credentials
+
+if TYPE_CHECKING:
+    from mailraft.gateway.common.tls import ServerCertificate
+
+
+class ProcessCollector(Collector):
+    """Reports the readiness checks and the cluster certificates of this process at each scrape."""
+
+    def __init__(
+        self, checks: Callable[[], Mapping[str, str]], credentials: AnyCredentials
+    ) -> None:
+        self._checks, self._credentials = checks, credentials
+        self._file_version: object = ()
+        self._expiry_times_s: dict[str, float] = {}
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        yield GaugeMetricFamily(
+            "mailraft_ready",
+            "1 while the process passes all checks of /readyz.",
+            value=not any(self._checks().values()),
+        )
+        expiry = GaugeMetricFamily(
+            "mailraft_certificate_expiry_timestamp_seconds",
+            "Unix time at which the cluster certificate of this process (kind process) or the CA "
+            "that signed it (kind authority) expires.",
+            labels=["kind"],
+        )
+        self._reload_if_changed()
+        for kind, time_s in self._expiry_times_s.items():
+            expiry.add_metric([kind], time_s)
+        yield expiry
+
+    def _reload_if_changed(self) -> None:
+        version = self._credentials.file_version()
+        if isinstance(self._credentials, Credentials) and version != self._file_version:
+            try:
+                self._expiry_times_s = read_expiry_times_s(self._credentials)
+            except (OSError, ValueError):
+                return  # The files are being replaced, and the previous ones are still in use.
+            self._file_version = version
+
+
+class MailCertificateCollector(Collector):
+    """Reports the certificates that a gateway presents to mail clients.
+
+    It reads the loaded certificates and not their files, so that a renewal that the gateway could
+    not load does not silence the alert.
+    """
+
+    def __init__(self, list_certificates: Callable[[], Sequence[ServerCertificate]]) -> None:
+        self._list_certificates = list_certificates
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        expiry = GaugeMetricFamily(
+            "mailraft_gateway_certificate_expiry_timestamp_seconds",
+            "Unix time at which a certificate for mail clients expires, as it was last loaded.",
+            labels=["file"],
+        )
+        times_s = {str(each.path): each.expiry_time_s for each in self._list_certificates()}
+        for file, time_s in times_s.items():
+            expiry.add_metric([file], time_s)
+        yield expiry
+
+
+def read_expiry_times_s(credentials: Credentials) -> dict[str, float]:
+    """Return when the certificate (`process`) and its CA (`authority`) expire, as Unix times.
+
+    Raises OSError, or ValueError if a file is damaged or the CA did not sign the certificate.
+    """
+    authorities, chain = (
+        x509.load_pem_x509_certificates(path.read_bytes()) for path in credentials.paths()[:2]
+    )
+    # While the CA is being replaced, ca.pem also holds one that this process does not depend on.
+    issuer = find_issuer(chain[-1], authorities)
+    if issuer is None:
+        raise ValueError(f"the certificate {credentials.name} was not signed by ca.pem")
+    return {
+        "process": min(each.not_valid_after_utc for each in chain).timestamp(),
+        "authority": issuer.not_valid_after_utc.timestamp(),
+    }
