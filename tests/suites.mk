@@ -12,7 +12,7 @@ MAILS ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
-ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts upgrade interop logins mail-clients \
+ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts doctor upgrade interop logins mail-clients \
 	migration rspamd
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
@@ -66,6 +66,10 @@ runbooks: $(VENV) ## follow each page of docs/runbooks on a cluster that has its
 .PHONY: alerts
 alerts: $(VENV) ## check that a real Prometheus fires the right alerts for each fault
 	@$(PYTEST) tests/system/alerts -s
+
+.PHONY: doctor
+doctor: $(VENV) ## compare `config check` with real starts, and run `doctor` on hosts with real faults
+	@$(PYTEST) tests/system/doctor
 
 .PHONY: upgrade
 upgrade: $(VENV) ## upgrade from the last release and roll back, under load

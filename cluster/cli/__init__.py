@@ -43,6 +43,7 @@ COMMANDS = {
     "rebalance": ("mailraft.cluster.cli.operate.rebalance", "app", OPERATE),
     "job": ("mailraft.cluster.cli.operate.job", "app", OPERATE),
     "alarm": ("mailraft.cluster.cli.observe.status", "alarm", OPERATE),
+    "doctor": ("mailraft.cluster.cli.operate.doctor", "doctor", OPERATE),
     "check": ("mailraft.cluster.cli.operate.check", "app", OPERATE),
     "index": ("mailraft.cluster.cli.operate.search_index", "app", OPERATE),
     "backup": ("mailraft.cluster.cli.backup.backup", "app", OPERATE),

@@ -1,0 +1,110 @@
+"""Checks when the host's certificates expire, and whether mail clients will accept theirs."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from mailraft.cluster.doctor.findings import Finding
+from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.ops.certs.authority import RENEW_DAYS
+from mailraft.cluster.process.preflight import list_mail_certificates
+from mailraft.cluster.process.preflight.certificates import MAIL_RENEWAL_HINT
+from mailraft.cluster.process.process_metrics import read_expiry_times_s
+from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.gateway.common.tls import ServerCertificate
+from mailraft.wire.credentials import Credentials
+
+DAY_S = 86_400
+AUTHORITY_WARNING_DAYS = 180
+MAIL_WARNING_DAYS = 14  # ACME clients renew a certificate about 30 days before it expires.
+CLUSTER_RENEWAL_ADVICE = (
+    "run `mailraft setup DIRECTORY --renew-certificates` on the administrator's machine, and "
+    "install the new bundles (without bundles: docs/runbooks/certificates-expired.md)"
+)
+_AUTHORITY_ADVICE = "replace the CA (docs/security.md#replace-the-certificate-authority)"
+_HANDSHAKE_ROUNDS_MAX = 4
+
+
+def check_certificates(host: Host) -> Iterator[Finding]:
+    """Yield one finding per file. The settings check reports files that cannot be loaded."""
+    findings: list[Finding] = []
+    for process in host.processes:
+        if isinstance(credentials := process.load_credentials(), Credentials):
+            findings += _check_cluster_certificate(credentials)
+    for gateway in host.select(GatewaySettings):
+        with suppress(OSError):
+            findings += _check_mail_certificates(gateway.settings, host.is_local_cluster)
+    yield from dict.fromkeys(findings)
+
+
+def _check_cluster_certificate(credentials: Credentials) -> Iterator[Finding]:
+    authority, path, _ = credentials.paths()
+    times_s = read_expiry_times_s(credentials)
+    yield _check_expiry(authority, times_s["authority"], AUTHORITY_WARNING_DAYS, _AUTHORITY_ADVICE)
+    yield _check_expiry(path, times_s["process"], RENEW_DAYS, CLUSTER_RENEWAL_ADVICE)
+
+
+def _check_mail_certificates(settings: GatewaySettings, is_local: bool) -> Iterator[Finding]:
+    all_names: list[str] = []
+    for path, key in list_mail_certificates(settings):
+        certificate = ServerCertificate(path, key)
+        names, expiry_s = certificate.names, certificate.expiry_time_s
+        all_names += names
+        detail = f" for {', '.join(names) or 'no host name'}"
+        yield _check_expiry(path, expiry_s, MAIL_WARNING_DAYS, MAIL_RENEWAL_HINT, detail)
+        # The clients of a local cluster are told to trust its own CA.
+        if not is_local and expiry_s > time.time() and (reason := _verify_chain(certificate)):
+            yield Finding.warning(
+                path.name,
+                f"mail clients that trust the same CAs as this host reject {path}: {reason}",
+                "use a certificate from a public CA, followed in the file by its intermediate "
+                "certificates (fullchain.pem), or install your own CA on the clients",
+            )
+    # The default of `name` is the name of the machine, which clients do not use.
+    is_named = "name" in settings.model_fields_set and settings.tls_certificate is not None
+    if is_named and not any(_matches(each, settings.name) for each in all_names):
+        yield Finding.warning(
+            settings.name,
+            f"no certificate covers this name, only {', '.join(all_names) or 'none at all'}",
+            f"obtain a certificate for {settings.name} if mail clients connect to that name",
+        )
+
+
+def _matches(pattern: str, name: str) -> bool:
+    name = name.lower().rstrip(".")
+    return pattern in (name, "*." + name.partition(".")[2])
+
+
+def _check_expiry(
+    path: Path, expiry_s: float, warning_days: int, advice: str, detail: str = ""
+) -> Finding:
+    date, left_s = time.strftime("%Y-%m-%d", time.gmtime(expiry_s)), expiry_s - time.time()
+    if left_s <= 0:
+        return Finding.failed(path.name, f"{path}{detail} expired on {date}", advice)
+    message = f"{path}{detail} expires in {int(left_s // DAY_S)} days, on {date}"
+    if left_s < warning_days * DAY_S:
+        return Finding.warning(path.name, message, advice)
+    return Finding.ok(path.name, message)
+
+
+def _verify_chain(certificate: ServerCertificate) -> str:
+    """Return why a client with the system's CAs rejects a certificate, or "" if it does not.
+
+    A handshake in memory applies the same rules as a client does, and needs no running gateway.
+    """
+    client_context = ssl.create_default_context()
+    client_context.check_hostname = False
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = client_context.wrap_bio(to_client, to_server)
+    server = certificate.context.wrap_bio(to_server, to_client, server_side=True)
+    try:
+        for side in (client, server) * _HANDSHAKE_ROUNDS_MAX:
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLCertVerificationError as error:
+        return error.verify_message
+    return ""

@@ -1,0 +1,67 @@
+"""Runs the checks in an order in which a cause is reported before its consequences."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from mailraft.cluster.doctor.certificates import check_certificates
+from mailraft.cluster.doctor.clock import check_clock
+from mailraft.cluster.doctor.delivery import check_delivery
+from mailraft.cluster.doctor.disks import check_disks
+from mailraft.cluster.doctor.findings import Finding, Status
+from mailraft.cluster.doctor.health import check_cluster
+from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.ports import check_ports
+from mailraft.cluster.doctor.postfix import check_postfix, uses_postfix
+from mailraft.cluster.doctor.postfix_instance import Postfix
+from mailraft.cluster.doctor.processes import check_processes
+from mailraft.cluster.doctor.programs import ProgramError
+from mailraft.cluster.doctor.services import check_services
+from mailraft.cluster.doctor.settings import check_settings
+from mailraft.cluster.doctor.units import check_units
+from mailraft.cluster.errors import ClusterError, SettingsError
+
+Check = Callable[[Host], Iterator[Finding]]
+
+
+def _check_delivery(host: Host) -> Iterator[Finding]:
+    if not uses_postfix(host):
+        yield from check_delivery(host, None)
+    # A Postfix with the wrong domains or transport would relay the test message to another host.
+    elif any(each.status is Status.FAILED for each in check_postfix(host)):
+        yield Finding.skipped("SMTP", "Postfix has failed its checks, so LMTP is used directly")
+        yield from check_delivery(host, None)
+    else:
+        yield from check_delivery(host, Postfix(host.postfix_directory))
+
+
+CHECKS: Mapping[str, Check] = {
+    "settings": check_settings,
+    "certificates": check_certificates,
+    "clock": check_clock,
+    "disks": check_disks,
+    "units": check_units,
+    "ports": check_ports,
+    "cluster": check_cluster,
+    "processes": check_processes,
+    "services": check_services,
+    "postfix": check_postfix,
+    "delivery": _check_delivery,
+}
+
+
+def select_checks(only: Sequence[str], skip: Sequence[str]) -> list[str]:
+    """Return the names of the checks to run. Raises SettingsError for an unknown name."""
+    for name in (*only, *skip):
+        if name not in CHECKS:
+            raise SettingsError(f"unknown check {name!r}", f"the checks are {', '.join(CHECKS)}")
+    return [name for name in CHECKS if (name in only or not only) and name not in skip]
+
+
+def run_check(name: str, host: Host) -> Iterator[Finding]:
+    """Yield the findings of one check. An error ends that check, but not the following ones."""
+    try:
+        yield from CHECKS[name](host)
+    except (ClusterError, ProgramError, OSError) as error:
+        advice = "correct the earlier failures, and run the command again as root"
+        yield Finding.failed(name, f"the check could not be completed: {error}", advice)

@@ -1,0 +1,125 @@
+"""Checks that this host reaches every node, that every shard has a leader, and for alarms."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+from mailraft.cluster.doctor.findings import Finding
+from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.ports import to_local_address
+from mailraft.cluster.ops.nodes import NodePool, NodeResponses, find_leaders
+from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.process.settings import GatewaySettings, ServerSettings
+from mailraft.v1 import admin_pb2, cluster_pb2
+from mailraft.wire.credentials import AnyCredentials, InsecureAddressError
+from mailraft.wire.errors import MailraftError
+
+DEADLINE_S = 4.0
+_NETWORK_ADVICE = (
+    "run `mailraft doctor` on that host; if it passes there, open the port in the firewall between "
+    "the hosts, and check that both have the same ca.pem"
+)
+
+
+def check_cluster(host: Host) -> Iterator[Finding]:
+    credentials = next(filter(None, (each.load_credentials() for each in host.processes)), None)
+    if credentials is None:
+        yield Finding.skipped("cluster", "no process has valid settings and certificates")
+        return
+    servers = list_servers(host)
+    server, cluster_map, errors = asyncio.run(_fetch_map(servers, credentials))
+    if cluster_map is None:
+        for address, error in errors.items():
+            yield Finding.failed(address, f"the server does not respond: {error}", _NETWORK_ADVICE)
+        return
+    known = {node.address for node in cluster_map.nodes}
+    for gateway in host.select(GatewaySettings):
+        for address in errors.keys() & set(gateway.settings.servers) - known:
+            yield Finding.failed(
+                gateway.name,
+                f"the server {address} does not respond: {errors[address]}",
+                f"start that router, or correct the setting `server` in {gateway.file.path}",
+            )
+    yield from _check_nodes(cluster_map, asyncio.run(_query_nodes(cluster_map, credentials)))
+    yield from _check_alarms(server, host.find_credentials("auditor", "admin"))
+
+
+def list_servers(host: Host) -> list[str]:
+    """Return the addresses through which the processes of this host reach the cluster."""
+    gateways = [
+        each for gateway in host.select(GatewaySettings) for each in gateway.settings.servers
+    ]
+    own = [to_local_address(each.settings.listen_address) for each in host.select(ServerSettings)]
+    return list(dict.fromkeys([*gateways, *own]))
+
+
+async def _fetch_map(
+    servers: list[str], credentials: AnyCredentials
+) -> tuple[str, cluster_pb2.ClusterMap | None, dict[str, str]]:
+    """Return the server with the newest map, that map, and the error of each server that failed."""
+    maps, errors = {}, {}
+
+    async def fetch(server: str) -> None:
+        try:
+            async with AdminClient(server, credentials, deadline_s=DEADLINE_S) as client:
+                maps[server] = await client.map()
+        except (MailraftError, InsecureAddressError) as error:
+            errors[server] = str(error)
+
+    await asyncio.gather(*map(fetch, servers))
+    newest = max(maps, key=lambda server: maps[server].epoch, default="")
+    return newest, maps.get(newest), errors
+
+
+async def _query_nodes(
+    cluster_map: cluster_pb2.ClusterMap, credentials: AnyCredentials
+) -> NodeResponses[cluster_pb2.ClusterMap]:
+    async with NodePool(cluster_map, credentials) as pool:
+        return await pool.call_all(lambda node: pool.fetch_map(node, DEADLINE_S))
+
+
+def _check_nodes(
+    cluster_map: cluster_pb2.ClusterMap, results: NodeResponses[cluster_pb2.ClusterMap]
+) -> Iterator[Finding]:
+    for node in cluster_map.nodes:
+        if error := results.errors.get(node.id):
+            message = f"this host cannot reach the node at {node.address}: {error}"
+            yield Finding.failed(node.name, message, _NETWORK_ADVICE)
+    if not results.errors:
+        yield Finding.ok("nodes", f"this host reaches all nodes ({len(results.responses)})")
+    leaders, count = find_leaders(results.responses), len(cluster_map.shards)
+    if leaderless := sum(shard.id not in leaders for shard in cluster_map.shards):
+        yield Finding.failed(
+            "shards",
+            f"{leaderless} of {count} shards have no leader, so their accounts are unavailable",
+            "start a majority of the nodes, and open their ports to each other; if their data is "
+            "lost, follow docs/runbooks/quorum-lost.md",
+        )
+    else:
+        yield Finding.ok("shards", f"all shards ({count}) have a leader")
+
+
+def _check_alarms(server: str, credentials: AnyCredentials | None) -> Iterator[Finding]:
+    advice = "run `mailraft cluster status` on the administrator's machine"
+    if credentials is None:
+        yield Finding.skipped("alarms", "this host has no auditor certificate", advice)
+        return
+    try:
+        alarms = asyncio.run(_fetch_status(server, credentials)).alarms
+    except MailraftError as error:
+        yield Finding.warning("alarms", f"cannot list the alarms: {error}", advice)
+        return
+    for alarm in alarms:
+        is_critical = alarm.severity == admin_pb2.ALARM_SEVERITY_CRITICAL
+        report = Finding.failed if is_critical else Finding.warning
+        yield report(alarm.id, alarm.message, f"{advice}, and see docs/runbooks/README.md")
+    if not alarms:
+        yield Finding.ok("alarms", "no alarm is active")
+
+
+async def _fetch_status(
+    server: str, credentials: AnyCredentials
+) -> admin_pb2.GetClusterStatusResponse:
+    async with AdminClient(server, credentials, deadline_s=DEADLINE_S) as client:
+        return await client.status()

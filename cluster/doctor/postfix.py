@@ -1,0 +1,254 @@
+"""Checks that Postfix is configured to use the gateway, and that its lookups work."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from pathlib import Path
+
+from mailraft.cluster.doctor.findings import Finding
+from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.ports import to_local_address
+from mailraft.cluster.doctor.postfix_instance import Postfix, find_delay_reason, split_list
+from mailraft.cluster.doctor.programs import ProgramError, find_program
+from mailraft.cluster.process.preflight.listeners import is_overlapping
+from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, ascii_domain
+
+_MAPS = {
+    "virtual_mailbox_maps": "mailboxes",
+    "virtual_alias_maps": "aliases",
+    "smtpd_sender_login_maps": "senders",
+}
+_TRANSPORTS = ("virtual_transport", "mailbox_transport", "local_transport")
+
+
+def find_gateway(host: Host) -> GatewaySettings | None:
+    """Return the settings of the gateway that receives the mail of this host's MTA, if any."""
+    gateways = (each.settings for each in host.select(GatewaySettings))
+    return next((each for each in gateways if each.lmtp_address), None)
+
+
+def uses_postfix(host: Host) -> bool:
+    """Return whether a Postfix on this host is meant to deliver to its gateway."""
+    if (gateway := find_gateway(host)) is None:
+        return False
+    if host.postfix_directory is not None or host.is_local_cluster:
+        return host.postfix_directory is not None
+    return bool(gateway.postfix_maps_address) or find_program("postconf") is not None
+
+
+def check_postfix(host: Host) -> Iterator[Finding]:
+    if not uses_postfix(host) or (gateway := find_gateway(host)) is None:
+        yield Finding.skipped("Postfix", "no Postfix on this host delivers to a gateway")
+        return
+    try:
+        postfix = Postfix(host.postfix_directory)
+    except ProgramError as error:
+        advice = "install Postfix, or name the directory of its main.cf with --postfix-dir"
+        yield Finding.failed("postconf", str(error), advice)
+        return
+    if postfix.warnings:
+        yield Finding.warning("postconf", postfix.warnings, "correct main.cf or master.cf")
+    yield from _PostfixChecks(postfix, gateway).run()
+
+
+class _PostfixChecks:
+    def __init__(self, postfix: Postfix, gateway: GatewaySettings) -> None:
+        self._postfix, self._gateway = postfix, gateway
+        self._services = postfix.list_smtp_services()
+        self._is_smtpd_chrooted = any(
+            postfix.is_chrooted(f"{each.name}/inet") for each in self._services
+        )
+
+    def run(self) -> Iterator[Finding]:
+        gateway, parameters = self._gateway, self._postfix.parameters
+        transport = next(filter(self._delivers_to_gateway, _TRANSPORTS), None)
+        yield self._check_transport(transport)
+        if transport in (None, "virtual_transport"):
+            yield from map(self._check_domain, map(ascii_domain, gateway.domains))
+        if gateway.postfix_maps_address:
+            yield from (self._check_map(parameter, name) for parameter, name in _MAPS.items())
+        if gateway.postfix_policy_address:
+            yield self._check_policy_service()
+        if gateway.postfix_sasl_address:
+            yield from self._check_submission()
+        if RECIPIENT_DELIMITER not in parameters.get("recipient_delimiter", ""):
+            yield Finding.warning(
+                "recipient_delimiter",
+                f"Postfix does not treat user{RECIPIENT_DELIMITER}tag as an address of user",
+                self._advise(f"recipient_delimiter={RECIPIENT_DELIMITER}"),
+            )
+        for name in ("smtpd_tls_cert_file", "smtpd_tls_key_file"):
+            if (path := parameters.get(name, "")).startswith("/") and _is_missing(path):
+                file = gateway.tls_key if name.endswith("key_file") else gateway.tls_certificate
+                advice = self._advise(f"{name}={file or 'FILE'}")
+                yield Finding.failed(name, f"{path} does not exist", advice)
+        yield self._check_queue()
+
+    def _delivers_to_gateway(self, parameter: str) -> bool:
+        service, _, endpoint = self._postfix.parameters.get(parameter, "").partition(":")
+        if not endpoint.startswith(("inet:", "unix:")):
+            endpoint = f"inet:{endpoint}"
+        is_chrooted = self._postfix.is_chrooted(f"{service}/unix")
+        return self._reaches(endpoint, self._gateway.lmtp_address, is_chrooted=is_chrooted)
+
+    def _check_transport(self, transport: str | None) -> Finding:
+        if transport is not None:
+            return Finding.ok(transport, self._postfix.parameters[transport])
+        address = self._gateway.lmtp_address
+        value = f"lmtp:{_format_endpoint(address)}"
+        return self._report_mismatch("virtual_transport", value, address)
+
+    def _check_domain(self, domain: str) -> Finding:
+        postfix, parameter = self._postfix, "virtual_mailbox_domains"
+        try:
+            if postfix.lists_domain("mydestination", domain):
+                return Finding.failed(
+                    domain,
+                    "the domain is in mydestination, so its mail goes to the users of this machine",
+                    self._advise("mydestination=localhost"),
+                )
+            if postfix.lists_domain(parameter, domain):
+                return Finding.ok(domain, f"the domain is in {parameter}")
+        except ProgramError as error:
+            return Finding.failed(domain, str(error), f"correct mydestination or {parameter}")
+        # The default of the parameter is $virtual_mailbox_maps, which cannot list domains.
+        others = [each for each in postfix.list_values(parameter) if "socketmap:" not in each]
+        advice = self._advise(f"{parameter}={','.join([*others, domain])}")
+        return Finding.failed(domain, f"the domain is not in {parameter}", advice)
+
+    def _check_map(self, parameter: str, name: str) -> Finding:
+        address = self._gateway.postfix_maps_address
+        values = [self._postfix.parameters, *(each.parameters for each in self._services)]
+        tables = (table for each in values for table in split_list(each.get(parameter, "")))
+        for table in tables:
+            kind, _, rest = table.removeprefix("proxy:").partition(":")
+            endpoint, _, table_name = rest.rpartition(":")
+            is_chrooted = self._is_smtpd_chrooted and not table.startswith("proxy:")
+            if (kind, table_name) == ("socketmap", name) and self._reaches(
+                endpoint, address, is_chrooted=is_chrooted
+            ):
+                break
+        else:
+            value = f"socketmap:{_format_endpoint(address)}:{name}"
+            return self._report_mismatch(parameter, value, address)
+        try:
+            # postmap(1) does not run in the chroot, so it needs the real path of a Unix socket.
+            key = f"postmaster@{ascii_domain(self._gateway.domains[0])}"
+            self._postfix.look_up(f"socketmap:{_format_endpoint(address)}:{name}", key)
+        except ProgramError as error:
+            advice = "see the findings about the gateway and the cluster, which answer the lookup"
+            return Finding.failed(parameter, f"a lookup with postmap failed: {error}", advice)
+        return Finding.ok(parameter, f"{table} answers lookups")
+
+    def _check_policy_service(self) -> Finding:
+        address = self._gateway.postfix_policy_address
+        for name, value in self._postfix.parameters.items():
+            for word, argument in pairwise(split_list(value)):
+                endpoint = "".join(split_list(argument.strip("{}"))[:1])
+                is_chrooted = self._is_smtpd_chrooted
+                if word == "check_policy_service" and self._reaches(
+                    endpoint, address, is_chrooted=is_chrooted
+                ):
+                    return Finding.ok(name, "Postfix asks the gateway whether a mailbox is full")
+        return Finding.warning(
+            "smtpd_recipient_restrictions",
+            "Postfix does not check quotas, so it accepts mail for a full mailbox and bounces it",
+            f"add `check_policy_service {_format_endpoint(address)}` to the parameter",
+        )
+
+    def _check_submission(self) -> Iterator[Finding]:
+        address = self._gateway.postfix_sasl_address
+        services = [each for each in self._services if each.is_submission]
+        if not services:
+            yield Finding.failed(
+                "submission",
+                "master.cf has no submission service, so users cannot send mail",
+                "install this host's bundle again, or add the service (docs/mail-server.md)",
+            )
+        for service in services:
+            values, subject = service.parameters, f"service {service.name}"
+            path = values.get("smtpd_sasl_path", "")
+            endpoint = path if path.startswith(("inet:", "unix:")) else f"unix:{path}"
+            is_chrooted = self._postfix.is_chrooted(f"{service.name}/inet")
+            wrong = {}
+            if values.get("smtpd_sasl_auth_enable") != "yes":
+                wrong["smtpd_sasl_auth_enable"] = "yes"
+            if values.get("smtpd_sasl_type") != "dovecot":
+                wrong["smtpd_sasl_type"] = "dovecot"
+            if not self._reaches(endpoint, address, is_chrooted=is_chrooted):
+                wrong["smtpd_sasl_path"] = _format_endpoint(address).removeprefix("unix:")
+            if not wrong:
+                yield Finding.ok(subject, "the gateway authenticates its users")
+                continue
+            actual = ", ".join(f"{name} is {values.get(name, '')!r}" for name in wrong)
+            changes = [f"{service.name}/inet/{name}={value}" for name, value in wrong.items()]
+            advice = self._advise("-P", *changes) + _get_chroot_advice(address)
+            yield Finding.failed(subject, f"the gateway cannot authenticate: {actual}", advice)
+
+    def _check_queue(self) -> Finding:
+        try:
+            reasons = Counter(filter(None, map(find_delay_reason, self._postfix.list_queue())))
+        except ProgramError as error:
+            advice = f"run {self._postfix.format_command('postfix', 'check')}"
+            return Finding.warning("queue", f"cannot list the queue: {error}", advice)
+        if not reasons:
+            return Finding.ok("queue", "no message is deferred")
+        [(reason, _)] = reasons.most_common(1)
+        return Finding.warning(
+            "queue",
+            f"deferred messages: {reasons.total()}; the most frequent reason is: {reason}",
+            f"remove the cause, then run {self._postfix.format_command('postqueue', '-f')}",
+        )
+
+    def _reaches(self, endpoint: str, address: str, *, is_chrooted: bool) -> bool:
+        """Return whether inet:HOST:PORT or unix:PATH leads to a listener of the gateway."""
+        kind, _, location = endpoint.partition(":")
+        if kind == "unix" and address.startswith("/"):
+            queue = Path(self._postfix.parameters["queue_directory"])
+            path = queue / (location.lstrip("/") if is_chrooted else location)
+            try:
+                return path.samefile(address)  # The directory may be a bind mount.
+            except OSError:
+                return path == Path(address)
+        try:
+            return kind == "inet" and is_overlapping(location, address)
+        except ValueError:
+            return False
+
+    def _report_mismatch(self, parameter: str, value: str, address: str) -> Finding:
+        actual = self._postfix.parameters.get(parameter, "")
+        # A list of tables keeps its other entries, because they may hold the operator's own data.
+        kept: Sequence[str] = [
+            each for each in split_list(actual) if parameter in _MAPS and "socketmap:" not in each
+        ]
+        advice = self._advise(f"{parameter}={','.join([*kept, value])}")
+        message = f"{actual!r} does not lead to the gateway at {address}"
+        return Finding.failed(parameter, message, advice + _get_chroot_advice(address))
+
+    def _advise(self, *arguments: str) -> str:
+        change = self._postfix.format_command("postconf", *arguments)
+        return f"run {change} and {self._postfix.format_command('postfix', 'reload')}"
+
+
+def _format_endpoint(address: str) -> str:
+    return f"unix:{address}" if address.startswith("/") else f"inet:{to_local_address(address)}"
+
+
+def _get_chroot_advice(address: str) -> str:
+    if not address.startswith("/"):
+        return ""
+    return (
+        "; a service that master.cf runs in a chroot reaches only sockets within queue_directory, "
+        "so prefer a TCP address on loopback"
+    )
+
+
+def _is_missing(path: str) -> bool:
+    try:
+        Path(path).stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)  # Only root may look into /etc/ssl/private.
+    return False

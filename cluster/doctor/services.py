@@ -1,0 +1,74 @@
+"""Checks the servers that a gateway depends on: login back ends, the SMTP relay and rspamd."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from urllib.parse import urlsplit
+
+from mailraft.cluster.doctor.findings import Finding
+from mailraft.cluster.doctor.host import Host, Process
+from mailraft.cluster.doctor.ports import connect
+from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process.login_backends import build_login_options
+from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.gateway.auth.authenticator import Authenticator, BackendUnavailableError
+
+
+def check_services(host: Host) -> Iterator[Finding]:
+    for gateway in host.select(GatewaySettings):
+        yield from asyncio.run(_check_login_backends(gateway))
+        if relay := gateway.settings.smtp_relay:
+            yield _check_server(
+                gateway, "smtp_relay", relay, "redirects and automatic replies wait"
+            )
+        if url := gateway.settings.rspamd_url:
+            yield _check_server(gateway, "rspamd_url", _get_address(url), "spam lessons wait")
+
+
+async def _check_login_backends(gateway: Process[GatewaySettings]) -> list[Finding]:
+    try:
+        backends = build_login_options(gateway.settings).external_backends
+    except SettingsError:
+        return [Finding.skipped(gateway.name, "the login back ends have invalid settings")]
+    return list(await asyncio.gather(*(_check_backend(gateway, each) for each in backends)))
+
+
+async def _check_backend(gateway: Process[GatewaySettings], backend: Authenticator) -> Finding:
+    try:
+        async with asyncio.timeout(backend.timeout_s):
+            await backend.check()
+    except (BackendUnavailableError, TimeoutError) as error:
+        reason = str(error) or f"no response within {backend.timeout_s:g} s"
+        return Finding.failed(
+            gateway.name,
+            f"the login back end {backend.name} is unavailable: {reason}",
+            f"start that server, or correct the table [{backend.name}] in {gateway.file.path} "
+            "(docs/logins.md#when-a-back-end-is-down)",
+        )
+    finally:
+        await backend.close()
+    return Finding.ok(gateway.name, f"the login back end {backend.name} responds")
+
+
+def _get_address(url: str) -> str:
+    if url.startswith("/"):
+        return url
+    parts = urlsplit(url)
+    return (
+        parts.netloc if parts.port else f"{parts.netloc}:{443 if parts.scheme == 'https' else 80}"
+    )
+
+
+def _check_server(
+    gateway: Process[GatewaySettings], setting: str, address: str, consequence: str
+) -> Finding:
+    try:
+        connect(address).close()
+    except OSError as error:
+        return Finding.failed(
+            gateway.name,
+            f"cannot connect to {setting} {address} ({error}), so {consequence} in the queue",
+            f"start that server, or correct {setting} in {gateway.file.path}",
+        )
+    return Finding.ok(gateway.name, f"{setting} {address} accepts connections")

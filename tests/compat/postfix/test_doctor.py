@@ -1,0 +1,180 @@
+"""Tests `mailraft doctor` on a running host with a real Postfix, and breaks one thing at a time."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+
+import postfix_instance
+from doctor_host import DOMAIN, HOST_NAME, InstalledHost, Report
+from mailraft.cluster.doctor.postfix_instance import Postfix
+from mailraft.cluster.ops.metrics import Scrape, parse
+from mailraft.cluster.setup.host_files import postfix_settings
+from mailraft.wire.server.access import Role
+
+pytestmark = pytest.mark.timeout(300)
+
+
+class MailHost:
+    """A running host and its Postfix."""
+
+    def __init__(self, host: InstalledHost, postfix: postfix_instance.Postfix) -> None:
+        self.host, self.postfix, self.etc = host, postfix, postfix.directory / "etc"
+
+    def run_doctor(self, *checks: str) -> Report:
+        """Run these checks, or all of them."""
+        return self.host.run_doctor(*checks, options=["--postfix-dir", self.etc])
+
+    @contextmanager
+    def change_postfix(self, *arguments: str, reload: bool = False) -> Iterator[None]:
+        """Apply a postconf command for the duration of the block."""
+        originals = {path: path.read_bytes() for path in self.etc.glob("*.cf")}
+        subprocess.run([postfix_instance.SBIN / "postconf", "-c", self.etc, *arguments], check=True)
+        try:
+            self._activate(reload)
+            yield
+        finally:
+            for path, content in originals.items():
+                path.write_bytes(content)
+            self._activate(reload)
+
+    def _activate(self, reload: bool) -> None:
+        for path in self.etc.iterdir():
+            os.utime(path, (0, 0))  # Postfix pauses while a file is less than a second old.
+        # A reload would return before the old daemons have exited.
+        for command in ("stop", "start") if reload else ():
+            subprocess.run([postfix_instance.SBIN / "postfix", "-c", self.etc, command], check=True)
+
+    def assert_nothing_is_left(self) -> None:
+        """Assert that there is no account, no queued message, and no message to another host."""
+        with self.host.connect_as_admin() as client:
+            assert list(client.list_accounts()) == []
+        queued = Postfix(self.etc).list_queue()
+        # Postfix removes a delivered message from the active queue a moment after the delivery.
+        assert [each for each in queued if each["queue_name"] != "active"] == []
+        assert self.postfix.relayed == []
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def mail(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[MailHost]:
+    """Yield a host whose Postfix has the settings that a bundle installs."""
+    if reason := postfix_instance.find_missing_requirement():
+        pytest.skip(reason)
+    host = InstalledHost(tmp_path_factory.mktemp("host"))
+    addresses = {name: host.get_address(f"postfix_{name}") for name in ("maps", "sasl", "policy")}
+    main, _, overrides = postfix_settings(
+        HOST_NAME, [DOMAIN], lmtp=host.get_address("lmtp"), **addresses
+    )
+    main["smtpd_tls_cert_file"] = str(host.directory / "mail.pem")
+    main["smtpd_tls_key_file"] = str(host.directory / "mail.key")
+    main["mydestination"] = "localhost"
+    submission = {name.rpartition("/")[2]: value for name, value in overrides.items()}
+    with host.running():
+        async with postfix_instance.run_postfix(main, submission) as postfix:
+            yield MailHost(host, postfix)
+
+
+def test_a_working_host(mail: MailHost) -> None:
+    """Without an admin key, a message passes from SMTP to IMAP and leaves nothing behind."""
+    checks = ("settings", "certificates", "ports", "cluster", "processes", "postfix", "delivery")
+    report = mail.run_doctor(*checks)
+    assert report.describe("failed") == report.describe("skipped") == []
+    assert not [line for line in report.describe("warning") if line.startswith("postfix")]
+    steps = [each["subject"] for each in report.findings if each["check"] == "delivery"]
+    assert steps == ["SMTP", "IMAP", "submission", "cleanup"]
+    report.expect("ok", "returned the message from INBOX")
+    mail.assert_nothing_is_left()
+
+
+def test_processes_export_readiness_and_expiry_times(mail: MailHost) -> None:
+    """Real processes export the expiry of their certificates, the CA and the mail certificate."""
+    for name in ("node-1", "gateway"):
+        scrape = Scrape(0, parse(mail.host.fetch(name, "/metrics")))
+        assert scrape.total("mailraft_ready") == 1
+        times_s = scrape.sum_by("mailraft_certificate_expiry_timestamp_seconds", "kind")
+        assert round((times_s["authority"] - times_s["process"]) / 86_400) == 3_650 - 397
+    [(file, time_s)] = scrape.sum_by(
+        "mailraft_gateway_certificate_expiry_timestamp_seconds", "file"
+    ).items()
+    assert (Path(file).name, round((times_s["process"] - time_s) / 86_400)) == ("mail.pem", 307)
+
+
+@pytest.mark.parametrize(
+    ("change", "status", "parts"),
+    [
+        ("virtual_transport=virtual", "failed", ["virtual_transport=lmtp:inet:127.0.0.1:"]),
+        ("virtual_mailbox_domains=a.example", "failed", ["domains=a.example,example.org"]),
+        ("mydestination=inline:{example.org=x}", "failed", ["mydestination=localhost"]),
+        ("virtual_alias_maps=static:x", "failed", ["maps=static:x,socketmap:inet:", ":aliases"]),
+        ("smtpd_sasl_type=cyrus", "failed", ["-P", "/inet/smtpd_sasl_type=dovecot"]),
+        ("smtpd_tls_key_file=/missing.pem", "failed", ["does not exist", "mail.key"]),
+        ("smtpd_recipient_restrictions=", "warning", ["add `check_policy_service inet:"]),
+        ("recipient_delimiter=", "warning", ["recipient_delimiter=+"]),
+        ("virtual_transprot=x", "warning", ["unused parameter: virtual_transprot"]),
+    ],
+)
+def test_wrong_parameters(mail: MailHost, change: str, status: str, parts: list[str]) -> None:
+    """A wrong parameter is the only problem that is reported, with the command that corrects it."""
+    with mail.change_postfix(change):
+        report = mail.run_doctor("postfix")
+    report.expect(status, *parts)
+    assert len(report.describe("failed") + report.describe("warning")) == 1
+
+
+def test_a_misconfigured_postfix_gets_no_test_message(mail: MailHost) -> None:
+    """A Postfix that would relay the message is bypassed, and the gateway is still tested."""
+    with mail.change_postfix("virtual_mailbox_domains="):
+        report = mail.run_doctor("delivery")
+    report.expect("skipped", "LMTP is used directly")
+    report.expect("ok", "returned the message")
+    mail.assert_nothing_is_left()
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        (
+            "defer_transports=lmtp",
+            "Postfix deferred the message: deferred transport",
+        ),
+        ("smtpd_data_restrictions=check_client_access static:HOLD", "remove the HOLD action"),
+    ],
+)
+def test_a_stuck_message_is_explained_and_removed(mail: MailHost, change: str, text: str) -> None:
+    """The reason why Postfix keeps the message is reported, and the queue is empty afterwards."""
+    with mail.change_postfix(change, reload=True):
+        mail.run_doctor("delivery").expect("failed", text)
+        mail.assert_nothing_is_left()
+
+
+def test_a_certificate_for_other_accounts(mail: MailHost) -> None:
+    """A `doctor` certificate that may not create the account is reported with its fix."""
+    mail.host.issue("doctor", Role.SERVICE, accounts=["other-*"])
+    try:
+        mail.run_doctor("delivery").expect("failed", "cannot create", "certs issue doctor")
+    finally:
+        mail.host.issue("doctor", Role.SERVICE, accounts=["mailraft-doctor-*"])
+
+
+def test_changed_settings_need_a_restart(mail: MailHost) -> None:
+    """A settings file that is newer than its process is a warning."""
+    path = mail.host.directory / "gateway.toml"
+    times = path.stat().st_atime, path.stat().st_mtime
+    os.utime(path, (times[0], times[1] + 3_600))
+    report = mail.run_doctor("processes")
+    os.utime(path, times)
+    report.expect("warning", "has changed since", "systemctl restart mailraft-gateway")
+
+
+def test_a_stopped_gateway(mail: MailHost) -> None:
+    """Postfix's lookups fail without a gateway. This test must be the last."""
+    mail.host.children["gateway"].kill()
+    report = mail.run_doctor("ports", "postfix")
+    report.expect("failed", "nothing listens", "systemctl start mailraft-gateway")
+    report.expect("failed", "virtual_mailbox_maps: a lookup with postmap failed", "refused")
