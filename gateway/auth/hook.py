@@ -125,4 +125,7 @@ def _parse_verdict(response: Mapping[str, Any]) -> Accepted | Refusal:
             raise BackendUnavailableError('the result is "accepted", but "user" is missing')
         case {"result": "rejected" | "unknown_user" as result}:
             return Refusal(result)
-    raise BackendUnavailableError('"result" is not "accepted", "rejected" or "unknown_user"')
+        case _:
+            raise BackendUnavailableError(
+                '"result" is not "accepted", "rejected" or "unknown_user"'
+            )

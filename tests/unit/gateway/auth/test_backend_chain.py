@@ -67,9 +67,16 @@ async def test_backends_are_asked_in_order(store):
         await log_in_with_password(create_manager(store, directory), "alice", PASSWORD)
 
 
-async def test_spellings_and_gateways_share_one_account(store):
+async def test_spellings_and_gateways_share_one_account(store, monkeypatch):
     """Concurrent first logins through several gateways create one account with a canonical id."""
     names = ("Carol", "carol@example.org", "CAROL@Example.ORG", "carol")
+    all_ready, create_account = asyncio.Barrier(len(names)), store.create_account
+
+    async def create_together(account_id):
+        await asyncio.wait_for(all_ready.wait(), 60)
+        return await create_account(account_id)
+
+    monkeypatch.setattr(store, "create_account", create_together)
     users = await asyncio.gather(
         *(log_in_with_password(create_manager(store, FakeDirectory()), n, "right") for n in names)
     )
