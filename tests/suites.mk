@@ -76,8 +76,8 @@ upgrade: $(VENV) ## upgrade from the last release and roll back, under load
 	@$(PYTEST) tests/compat/upgrade -s
 
 .PHONY: interop
-interop: $(VENV) ## test the gateway behind Postfix and compare it with Dovecot (needs root)
-	@$(PYTEST) tests/compat/postfix tests/compat/dovecot tests/compat/sieve
+interop: $(VENV) ## test the gateway behind Postfix and HAProxy, and compare it with Dovecot (needs root)
+	@$(PYTEST) tests/compat/postfix tests/compat/haproxy tests/compat/dovecot tests/compat/sieve
 
 OIDC_PROVIDER := tests/compat/logins/oidc_provider
 build/oidc-provider/.installed: $(OIDC_PROVIDER)/package.json $(OIDC_PROVIDER)/package-lock.json

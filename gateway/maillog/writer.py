@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -121,6 +121,6 @@ class MailLog:
         return self._pseudonymize(name.encode(errors="replace").decode())
 
 
-def _write(level: int, event: str, fields: dict[str, object]) -> None:
+def _write(level: int, event: str, fields: Mapping[str, object]) -> None:
     known = {name: value for name, value in fields.items() if value != ""}
     log.log(level, event, extra={FIELDS_ATTRIBUTE: known})
