@@ -24,6 +24,7 @@ from mailraft.router.core.attempts import (
     compute_attempt_timeout_s,
 )
 from mailraft.router.core.balancer import Balancer
+from mailraft.router.core.failures import ConnectFailedError, LostError
 from mailraft.router.core.table import Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
@@ -89,6 +90,7 @@ class RoutedCall:
         self._error: errors.MailraftError | None = None
         self._epoch = balancer.table.epoch  # The current round uses the map of this epoch.
         self._map_is_stale = False  # This is set when a node reports a newer map.
+        self._has_response = False  # This is set when any replica responds, even with an error.
 
     def next_step(self) -> Step:
         """Return the next step for the driver.
@@ -112,6 +114,9 @@ class RoutedCall:
             if self._error is None or not attempts.tried:
                 raise attempts.make_no_replica_error()
             pause_s = attempts.start_next_round(self._error)
+            if attempts.rounds == 1 and not self._has_response and balancer.table.epoch:
+                # The shard may have other replicas by now, and none of the known ones can say so.
+                return FetchMap(self.end_s - now_s)
             if pause_s:
                 return Backoff(min(pause_s, self.end_s - now_s))
             return self.next_step()
@@ -149,6 +154,7 @@ class RoutedCall:
         attempts, balancer = self._attempts, self._balancer
         assert self._endpoint is not None
         self._error = error
+        self._has_response |= not isinstance(error, ConnectFailedError | LostError)
         address, remaining_s = self._endpoint.address, self.end_s - balancer.now()
         attempts.record_failure(
             address, error, remaining_s, lambda: balancer.choose(attempts) is not None

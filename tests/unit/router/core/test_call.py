@@ -16,7 +16,7 @@ from mailraft.router.core.call import (
     RoutedCall,
     plan_first_attempt,
 )
-from mailraft.router.core.failures import LostError
+from mailraft.router.core.failures import ConnectFailedError, LostError
 from mailraft.router.core.loads import NodeLoads
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
@@ -90,6 +90,22 @@ def test_a_stale_route_triggers_a_map_refresh() -> None:
     call.record_failure(errors.StaleRouteError(detail=error_pb2.StaleRoute(epoch=2)))
     assert next_address(call) in {"b", "c"}
     assert fixture.balancer.stale_routes == 2
+
+
+@pytest.mark.parametrize(
+    ("first_error", "step"),
+    [(ConnectFailedError(), FetchMap), (LostError(), FetchMap), (errors.NoLeaderError(), Backoff)],
+)
+def test_the_map_is_fetched_once_if_no_replica_responds(
+    first_error: errors.MailraftError, step: type
+) -> None:
+    """A client that was idle while a shard moved finds it, even if its old nodes are gone."""
+    call = CallFixture().make_call(READ)
+    for expected in (step, Backoff):
+        for error in (first_error, ConnectFailedError(), ConnectFailedError()):
+            next_address(call)
+            call.record_failure(error)
+        assert isinstance(call.next_step(), expected)
 
 
 def test_only_leader_calls_and_known_reads_have_a_slow_threshold() -> None:
