@@ -22,6 +22,7 @@ START, MAIL, OPERATE, OTHERS = "Start processes", "Manage mail", "Operate a clus
 # section.
 COMMANDS = {
     "up": ("mailraft.cluster.cli.start.up", "up", START),
+    "setup": ("mailraft.cluster.cli.start.setup", "setup", START),
     "node": ("mailraft.cluster.cli.operate.node", "app", START),
     "router": ("mailraft.cluster.cli.start.processes", "router", START),
     "gateway": ("mailraft.cluster.cli.start.processes", "gateway", START),

@@ -64,6 +64,7 @@ class ClusterConnection:
     target: str
     certs: Path | None
     name: str
+    fallbacks: tuple[str, ...] = ()  # Other nodes, if the user did not choose the target.
 
     @property
     def credentials(self) -> AnyCredentials:
@@ -73,7 +74,7 @@ class ClusterConnection:
         from mailraft.client import AsyncClient
 
         return AsyncClient(
-            self.target,
+            (self.target, *self.fallbacks),
             certs=self.certs,
             name=self.name,
             insecure=self.certs is None,
@@ -89,8 +90,11 @@ def resolve_connection(
 
     Raises ClusterError if no cluster or no certificates can be found.
     """
+    fallbacks: list[str] = []
     if not insecure and (managed := _find_setup_directory()) is not None:
-        server, certs = server or _find_node(managed), certs or managed.certs
+        certs = certs or managed.certs
+        if server is None:
+            server, *fallbacks = _list_nodes(managed)
     if server is None:
         running = runfile.read(LOCAL_DIRECTORY)
         if running is None:
@@ -121,7 +125,7 @@ def resolve_connection(
                 "specify a certificate with --certs FOLDER/NAME.pem, or create one: "
                 "mailraft certs init",
             )
-    return ClusterConnection(server, directory, name)
+    return ClusterConnection(server, directory, name, tuple(fallbacks))
 
 
 def _find_setup_directory() -> SetupDirectory | None:
@@ -131,14 +135,20 @@ def _find_setup_directory() -> SetupDirectory | None:
     return None if os.path.exists(LOCAL_DIRECTORY) else find_default()  # noqa: PTH110  # EACCES
 
 
-def _find_node(directory: SetupDirectory) -> str:
+def _list_nodes(directory: SetupDirectory) -> list[str]:
+    """Return the addresses of the cluster's nodes, starting with one that accepts connections."""
     from mailraft.cluster.control.topology import mapfile
+    from mailraft.cluster.setup.membership import list_members
     from mailraft.cluster.setup.running_cluster import find_listening_node
 
-    address = find_listening_node(mapfile.load(directory.map))
+    cluster_map = mapfile.load(directory.map)
+    address = find_listening_node(cluster_map)
     if address is None:
         raise UnreachableError(
             f"no node of the cluster in {directory.path.resolve()} accepts connections",
             "install the bundles, and check that this machine can reach the nodes' ports",
         )
-    return address
+    return [
+        address,
+        *(each.address for each in list_members(cluster_map) if each.address != address),
+    ]

@@ -126,7 +126,10 @@ class CommandSession:
     def operator(self) -> AdminClient:
         from mailraft.cluster.ops.operator import AdminClient
 
-        operator = AdminClient(self.checked_connection.target, self.checked_connection.credentials)
+        connection = self.checked_connection
+        operator = AdminClient(
+            connection.target, connection.credentials, fallbacks=connection.fallbacks
+        )
         self._exit_stack.push_async_exit(operator)
         return operator
 

@@ -7,8 +7,9 @@ idempotent and is retried until its deadline.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Self, TypeVar
 
 import grpc
@@ -47,12 +48,19 @@ class AdminClient:
     Use it as an async context manager.
 
     Methods raise MailraftError with the reasons listed in admin.proto and job.proto. With
-    `validate`, a method returns what would happen without changing anything.
+    `validate`, a method returns what would happen without changing anything. If the server at
+    `address` becomes unavailable, the client turns to the `fallbacks`.
     """
 
     def __init__(
-        self, address: str, credentials: AnyCredentials, *, deadline_s: float = DEADLINE_S
+        self,
+        address: str,
+        credentials: AnyCredentials,
+        *,
+        deadline_s: float = DEADLINE_S,
+        fallbacks: Sequence[str] = (),
     ) -> None:
+        self._next_addresses = itertools.cycle((*fallbacks, address))
         self._deadline_s = deadline_s
         self._address, self._channels = address, ChannelCache(credentials)
         self._ids = RequestIdGenerator()
@@ -245,6 +253,9 @@ class AdminClient:
                 raise failure
             if time.monotonic() + RETRY_DELAY_S > deadline:
                 raise _explain_timeout(failure, self._deadline_s)
+            is_silent = isinstance(failure, errors.UnavailableError | errors.TimedOutError)
+            if address == self._address and is_silent and not failure.reason:
+                self._address = next(self._next_addresses)
             address = await self._choose_next_address(failure)
             await asyncio.sleep(RETRY_DELAY_S)
 

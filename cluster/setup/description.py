@@ -101,7 +101,7 @@ class Description(SettingsTable):
     backup: BackupDescription | None = None
     node: Settings
     gateway: Settings
-    postfix: dict[str, str] = Field(default_factory=dict)
+    postfix: dict[str, str | int] = Field(default_factory=dict)
 
     @model_validator(mode="after")
     def _require_distinct_addresses(self) -> Self:

@@ -40,7 +40,7 @@ class DescriptionFile:
     def __init__(self, path: Path, changes: DescriptionChanges) -> None:
         self._path = path
         self._text, self._stored = _read(path)
-        self._values = _apply(self._stored, changes)
+        self._values, self.absent_keys = _apply(self._stored, changes)
         missing = [text for name, text in _REQUIRED_OPTIONS.items() if name not in self._values]
         if missing:
             raise SettingsError(f"the description {path} is incomplete", f"add {' '.join(missing)}")
@@ -89,14 +89,17 @@ def _format(values: Mapping[str, Any]) -> str:
     return HEADER + toml_format.format_document(values)
 
 
-def _apply(stored: dict[str, Any], changes: DescriptionChanges) -> dict[str, Any]:
-    values = copy.deepcopy(stored)
+def _apply(stored: dict[str, Any], changes: DescriptionChanges) -> tuple[dict[str, Any], list[str]]:
+    """Return the changed values, and the keys that could not be removed because they are absent."""
+    values, absent = copy.deepcopy(stored), []
     for *parents, name in changes.removed_keys:
         table: Any = values
         for parent in parents:
             table = table.get(parent) if isinstance(table, dict) else None
-        if isinstance(table, dict):
-            table.pop(name, None)
+        if isinstance(table, dict) and name in table:
+            del table[name]
+        else:
+            absent.append(".".join((*parents, name)))
     values = merge(values, changes.values)
     domains = values.get("domains", [])
     if changes.added_domains and isinstance(domains, list):
@@ -105,7 +108,7 @@ def _apply(stored: dict[str, Any], changes: DescriptionChanges) -> dict[str, Any
     # The host name is stored, so that it does not change with the list of domains.
     if isinstance(domains := values.get("domains"), list) and domains:
         values.setdefault("hostname", f"mail.{domains[0]}".lower())
-    return values
+    return values, absent
 
 
 def _add_defaults(values: dict[str, Any]) -> dict[str, Any]:

@@ -179,5 +179,5 @@ def _build_postfix_fields(description: Description) -> dict[str, Any]:
         policy=POSTFIX_LISTENERS["postfix_policy_address"],
     )
     for name, value in description.postfix.items():
-        (overrides if "/" in name else main)[name] = value
+        (overrides if "/" in name else main)[name] = str(value)
     return {"postfix_main": main, "postfix_master": master, "postfix_overrides": overrides}

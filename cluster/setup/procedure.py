@@ -114,6 +114,7 @@ class _Setup:
         if not options.dry_run:
             self._write(bundles, selected)
         changed = [each.name for each in report.hosts if each.changes]
+        report.notes += [f"there is no key {each} to remove" for each in self._file.absent_keys]
         report.notes += advice.iter_notes(plans)
         report.next_steps += advice.iter_next_steps(
             plans, changed, new_nodes, self._status, options.version
