@@ -16,11 +16,11 @@ from typing import Final
 
 from cachetools import LRUCache
 
-from mailraft.client import AsyncClient, MailraftError, ObjectType, errors, get_incarnation
+from mailraft.client import AsyncClient, MailraftError, errors, get_incarnation
 from mailraft.gateway.auth.logins import AuthenticatedUser
 from mailraft.gateway.common.watching import ACCOUNT_DELETED, AccountWatchRegistry
 from mailraft.gateway.sessions.registry import ClientSession
-from mailraft.v1 import change_pb2, login_pb2
+from mailraft.v1 import change_pb2, common_pb2, login_pb2
 from mailraft.wire import tokens
 
 ACCOUNT_DISABLED: Final = "The account was disabled"
@@ -145,7 +145,7 @@ class RevocationMonitor:
             return
         change = event.change
         # A new subscription does not report what happened between the login and its start.
-        if change.subscribed or ObjectType.ACCOUNT in change.types:
+        if change.subscribed or common_pb2.OBJECT_TYPE_ACCOUNT in change.types:
             key = event.account_id, get_incarnation(change.state)
             modseq = tokens.decode_state(change.state).modseq
             self._update_modseqs[key] = max(modseq, self._update_modseqs.get(key, 0))

@@ -22,7 +22,7 @@ GATEWAYS_MAX: Final = 1_024
 CALLS_PER_GATEWAY_MAX: Final = 64
 # A gateway that has disappeared without unregistering is reported to operators for this long.
 GATEWAY_RETENTION_S: Final = 900.0
-CHECK_INTERVAL_S: Final = 1.0  # The interval at which a stream checks whether it must end.
+CHECK_INTERVAL_S: Final = 5.0  # A stream checks at this interval that its replica is still here.
 QUERY_ID_BYTES: Final = 16
 QUERY_MAX_BYTES: Final = 8_192
 _NAME_MAX_BYTES: Final = 255
@@ -104,6 +104,8 @@ class SessionRelay:
         gateway.streams.add(wakeup)
         # Every stream sends every pending query, because an earlier stream may be broken.
         sent: set[_PendingQuery] = set()
+        stop = asyncio.ensure_future(self._stopping.wait())
+        stop.add_done_callback(lambda _: wakeup.set())
         try:
             yield pb.WatchSessionQueriesResponse()
             while (remaining_s := call.deadline_s - self._node.now_s()) > 0:
@@ -117,6 +119,7 @@ class SessionRelay:
                     async with asyncio.timeout(min(remaining_s, CHECK_INTERVAL_S)):
                         await wakeup.wait()
         finally:
+            stop.cancel()
             gateway.streams.remove(wakeup)
             gateway.last_seen_s = self._node.now_s()
 

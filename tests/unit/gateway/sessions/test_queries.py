@@ -16,8 +16,7 @@ from mailraft.client import AsyncClient, errors
 from mailraft.cluster.ops import gateway_sessions
 from mailraft.gateway.auth.logins import AuthenticatedUser
 from mailraft.gateway.common.watching import AccountWatchRegistry
-from mailraft.gateway.sessions import queries, registry
-from mailraft.gateway.sessions.channel import RelayChannel
+from mailraft.gateway.sessions import channel, queries, registry
 from mailraft.gateway.sessions.revocation import RevocationMonitor
 from mailraft.node.services import session_relay
 from mailraft.v1 import session_pb2 as pb
@@ -32,7 +31,7 @@ LIST = pb.SessionQuery(action=pb.SESSION_ACTION_LIST)
 @asynccontextmanager
 async def _run_channel(
     client: AsyncClient, name: str, sessions: Sequence[tuple[str, str]] = ()
-) -> AsyncIterator[RelayChannel]:
+) -> AsyncIterator[None]:
     """Run a gateway's channel with sessions of the given accounts and addresses, and crash it."""
     table = registry.SessionRegistry()
 
@@ -42,11 +41,12 @@ async def _run_channel(
 
     executor = queries.QueryExecutor(table, RevocationMonitor(client, AccountWatchRegistry(client)))
     instance = pb.GatewayInstance(id=name, host="mx", restart_key=name[0])
-    channel = RelayChannel(client, instance, executor.execute)
     tasks = [asyncio.create_task(hold(*each)) for each in sessions]
-    tasks.append(asyncio.create_task(channel.run()))
+    tasks.append(
+        asyncio.create_task(channel.RelayChannel(client, instance, executor.execute).run())
+    )
     try:
-        yield channel
+        yield
     finally:
         for task in tasks:
             task.cancel()
@@ -148,6 +148,20 @@ async def test_a_repeated_query_gets_its_first_result(admin: AsyncClient) -> Non
         for _ in range(2):
             result = await admin.query_gateway(relay, "a", query, deadline_s=DEADLINE_S)
             assert [each.account_id for each in result.sessions] == ["ann"]
+
+
+async def test_streams_are_renewed(admin: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No query is lost when it arrives while a gateway replaces an expired stream."""
+    monkeypatch.setattr(channel, "STREAM_DURATION_S", 0.2)
+    monkeypatch.setattr(gateway_sessions, "RECONNECT_MS", 1000 * DEADLINE_S)
+    streams, register = [], session_relay.SessionRelay._register
+    monkeypatch.setattr(
+        session_relay.SessionRelay, "_register", lambda *each: streams.append(1) or register(*each)
+    )
+    async with _run_channel(admin, "a", [("ann", "local")]), asyncio.timeout(DEADLINE_S):
+        await wait_for_gateways(admin, 1)
+        while len(streams) < 4:
+            assert len(await query_sessions(admin)) == 1
 
 
 async def test_a_crashed_gateway_is_reported_until_it_is_replaced(
