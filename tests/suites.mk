@@ -165,9 +165,10 @@ hostile: $(VENV) ## send malformed input to every port of a cluster (HOSTILE=num
 		$(PYTEST) tests/system/faults/test_hostile.py -s
 
 .PHONY: fuzz
-fuzz: $(VENV) ## fuzz the decoders and the Sieve interpreter (INPUTS=count for each, SEED0)
+fuzz: $(VENV) ## fuzz the decoders, the Sieve interpreter and POP3 (INPUTS=count for each, SEED0)
 	@MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
 		$(PYTEST) tests/unit/project/test_fuzz.py tests/unit/gateway/sieve/test_fuzz.py \
+		tests/unit/gateway/pop3/test_pop3_mail.py \
 		--numprocesses $(WORKERS) -rP
 
 build/libcore-sanitized.so: $(CORE_SOURCES)

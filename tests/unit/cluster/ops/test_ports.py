@@ -4,9 +4,12 @@ ports.
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+
+import pytest
 
 from mailraft.cluster.ops.local import ports
 
