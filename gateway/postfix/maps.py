@@ -16,8 +16,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.common.address_syntax import has_control_characters, sasl_username
 from mailraft.gateway.common.addresses import AddressResolver, AliasLoopError
+from mailraft.gateway.common.directory import UnusableNameError
 from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
 from mailraft.wire.errors import MailraftError
 
@@ -55,6 +57,8 @@ class SocketmapServer:
             return _NOT_FOUND
         try:
             values = await self._maps[name](key)
+        except (BackendUnavailableError, UnusableNameError) as error:
+            return f"TEMP {error}"
         except MailraftError as error:
             return f"TEMP {error.name}"
         except AliasLoopError as error:
