@@ -193,6 +193,8 @@ def _split_addresses(value: str) -> list[str]:
             case "separator":
                 addresses += words
                 words = []
+            case _:  # White space only ends a word.
+                pass
     if prefix:
         raise ValueError(":include: is not followed by a path")
     return addresses + words

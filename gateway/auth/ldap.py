@@ -88,7 +88,8 @@ class LdapAuthenticator(Authenticator):
     async def _look_up(self, template: str, name: str, password: str | None = None) -> LdapResponse:
         if not MailAddress.parse(name).local_part or has_control_characters(name):
             return LdapResponse("unknown")
-        search_filter, urls, failures = expand_filter(template, name), self._options.urls, []
+        search_filter, urls = expand_filter(template, name), self._options.urls
+        failures: list[str] = []
         async with self._pool.acquire() as worker:
             first = urls.index(self._current_url)
             for url in (*urls[first:], *urls[:first]):

@@ -56,7 +56,7 @@ class LdapWorker:
             # Popen uses vfork. The event loop's own method can use fork, which is unsafe with gRPC.
             self._process = subprocess.Popen(  # noqa: ASYNC220
                 [sys.executable, "-P", "-m", ldap_worker.__name__],
-                stdin=theirs,
+                stdin=theirs.fileno(),
                 stdout=subprocess.DEVNULL,
                 env={**os.environ, "LDAPNOINIT": "1"},  # ldap.conf must not weaken the settings.
                 start_new_session=True,  # Ctrl-C is for the gateway, which then ends its workers.
