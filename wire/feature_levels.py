@@ -51,6 +51,8 @@ DOCUMENTS = 4
 DEFAULT_QUOTA = 4
 # Accounts can be disabled, logins are recorded and can be revoked, and nodes relay session queries.
 SESSIONS = 4
+# A replica can be a witness, which stores the log but has no state.
+WITNESSES = 4
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 

@@ -19,18 +19,26 @@ GroupId = int  # The number of a shard, which is one Raft group.
 META_GROUP: GroupId = 0  # Stores the cluster map. Mail shards are numbered from 1.
 MAP_FILE = "cluster-map.json"  # A node's copy of the cluster map, in its data directory.
 ReplicaId = int  # node number << 32 | incarnation; 0 means no replica.
+# This bit is set in the id of a witness, a replica that stores the log but has no state. Since it
+# is part of the id, a replica never changes its kind, and no two nodes can disagree about it.
+WITNESS_BIT = 1 << 63
 
 
-def replica_id(node: int, incarnation: int) -> ReplicaId:
+def replica_id(node: int, incarnation: int, *, witness: bool = False) -> ReplicaId:
     """Return the id of one incarnation of a replica on a node.
 
     Ids are never reused, so a vote of an old incarnation cannot count for a new one.
     """
-    return node << 32 | incarnation
+    return node << 32 | incarnation | (WITNESS_BIT if witness else 0)
 
 
 def get_node_number(replica: ReplicaId) -> int:
-    return replica >> 32
+    return (replica & ~WITNESS_BIT) >> 32
+
+
+def is_witness(replica: ReplicaId) -> bool:
+    """Return whether a replica is a witness, which votes and stores the log but applies nothing."""
+    return replica >= WITNESS_BIT
 
 
 class EntryKind(enum.IntEnum):
