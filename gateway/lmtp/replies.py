@@ -6,6 +6,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
+from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -20,6 +21,7 @@ _RECIPIENT_CHANGED: Final = "451 4.2.0 the recipient has changed: try again late
 _REPLIES: Mapping[type[errors.MailraftError], str] = {
     # The account existed at RCPT. If it was renamed, the retry finds it through its alias.
     errors.AccountNotFoundError: _RECIPIENT_CHANGED,
+    BackendUnavailableError: "451 4.3.0 the user lookup has failed: try again later",
     errors.OverQuotaError: "452 4.2.2 the mailbox is full",
     errors.MessageTooLargeError: TOO_LARGE,
     errors.PermissionDeniedError: "451 4.7.0 the gateway is not permitted to deliver there",

@@ -74,7 +74,8 @@ async def test_an_outage_defers_only_unknown_local_addresses(store, hook, gatewa
     await store.set_alias("@example.org", ["alice"])
     await hook.stop()
     for table in ("mailboxes", "aliases", "senders"):
-        assert (await gateway.look_up(table, "carol@example.org")).startswith("TEMP")
+        reply = await gateway.look_up(table, "carol@example.org")
+        assert reply.startswith("TEMP the login back end hook is unavailable")
         assert await gateway.look_up(table, "somebody@example.com") == "NOTFOUND"
     assert await check_policy(gateway, "carol@example.org") == "action=DUNNO"
     assert await gateway.deliver("carol@example.org") == 451
