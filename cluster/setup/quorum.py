@@ -13,7 +13,7 @@ import dataclasses
 import json
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,7 +26,7 @@ from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.process import compose, settings
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
-from mailraft.v1 import cluster_pb2
+from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import AnyCredentials
 
 SLOT_S = 10.0
@@ -64,9 +64,16 @@ def find_slot(cluster_map: cluster_pb2.ClusterMap, node: int, now: float) -> tup
 
 
 def judge(
-    cluster_map: cluster_pb2.ClusterMap, node: int, earlier: Positions, later: Positions
+    cluster_map: cluster_pb2.ClusterMap,
+    node: int,
+    earlier: Positions,
+    later: Positions,
+    leaderless: Collection[int],
 ) -> Verdict:
-    """Decide from two samples of the other replicas' positions whether the node may be stopped."""
+    """Decide from two samples of the other replicas' positions whether the node may be stopped.
+
+    `leaderless` are the shards for which the node itself reports that it knows no leader.
+    """
     names = {each.id: each.name for each in cluster_map.nodes}
     warning = ""
     for shard, others in _list_other_voters(cluster_map, node).items():
@@ -77,7 +84,8 @@ def judge(
                 f"with fewer than three replicas, mail is unavailable while {names[node]} restarts"
             )
             continue
-        if len(responding) + 1 < majority:
+        # The node must confirm this, because the calls of this process may fail for other reasons.
+        if len(responding) + 1 < majority and shard in leaderless:
             continue  # The shard has no majority with this node either.
         target = max(
             (earlier[shard, n].applied_index for n in others if (shard, n) in earlier), default=0
@@ -91,9 +99,11 @@ def judge(
 
 async def check(pool: NodePool, node: int) -> Verdict:
     """Ask the other voters of the node's shards for their positions, and judge the responses."""
-    earlier = await _fetch_positions(pool, node)
+    earlier, leaderless = await asyncio.gather(
+        _fetch_positions(pool, node), _fetch_leaderless_shards(pool, node)
+    )
     await asyncio.sleep(CATCH_UP_S)
-    return judge(pool.map, node, earlier, await _fetch_positions(pool, node))
+    return judge(pool.map, node, earlier, await _fetch_positions(pool, node), leaderless)
 
 
 async def wait_for_permission(
@@ -142,6 +152,19 @@ async def _fetch_positions(pool: NodePool, node: int) -> Positions:
     voters = _list_other_voters(pool.map, node)
     await asyncio.gather(*(fetch(shard, peer) for shard in voters for peer in voters[shard]))
     return positions
+
+
+async def _fetch_leaderless_shards(pool: NodePool, node: int) -> set[int]:
+    stub, leaderless = cluster_pb2_grpc.ClusterServiceStub(pool.channel(node)), set()
+
+    async def fetch(shard: int) -> None:
+        request = cluster_pb2.GetShardRequest(shard=shard)
+        with suppress(grpc.aio.AioRpcError):
+            if not (await stub.GetShard(request, timeout=CALL_TIMEOUT_S)).shard.available:
+                leaderless.add(shard)
+
+    await asyncio.gather(*map(fetch, _list_other_voters(pool.map, node)))
+    return leaderless
 
 
 def main(config: str, timeout_s: str) -> None:

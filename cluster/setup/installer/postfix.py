@@ -101,8 +101,8 @@ class PostfixPlan:
 
     def _plan_value(self, key: str, wanted: str) -> None:
         current, previous = self._current.get(key), self._previous.get(key)
-        if current is None and previous is None and self._uses_virtual_delivery_agent(key):
-            current = "virtual"
+        if current is None:
+            current = self._get_default_in_use(key)
         if current == wanted:
             return
         if current in (None, previous) or self._is_new or _DEBIAN_PLACEHOLDER in str(current):
@@ -112,9 +112,17 @@ class PostfixPlan:
         else:
             self._notes.append(f"Postfix keeps its {key} = {current} (the bundle has: {wanted})")
 
-    def _uses_virtual_delivery_agent(self, key: str) -> bool:
-        """Return whether existing mailboxes depend on the default value of virtual_transport."""
-        return key == "virtual_transport" and bool(self._current.get("virtual_mailbox_maps"))
+    def _get_default_in_use(self, key: str) -> str | None:
+        """Return the default of an unset parameter if the administrator's settings rely on it."""
+        if key == "virtual_transport" and self._list_other_tables("virtual_mailbox_maps"):
+            return "virtual"
+        if key == "smtpd_tls_key_file":
+            name = "smtpd_tls_cert_file"
+            if name in self._current.keys() - self.changes.keys() and (
+                self._current[name] != self._wanted.get(name)
+            ):
+                return f"${name}"
+        return None
 
     def _is_required(self, key: str) -> bool:
         if key == "mailbox_size_limit" and self._current[key].isdecimal():
@@ -134,7 +142,9 @@ class PostfixPlan:
     def _plan_list(self, key: str, value: str) -> None:
         current = self._current.get(key)
         wanted, previous = _split(value), _split(self._previous.get(key, ""))
-        result = current if current is not None else self._get_implicit_domains(key)
+        # While a list of domains is unset, Postfix searches the corresponding lookup tables.
+        default = self._list_other_tables(key.replace("_domains", "_maps"))
+        result = default if current is None else current
         for entry in previous:
             if entry not in wanted:
                 result = _remove(result, entry)
@@ -148,13 +158,10 @@ class PostfixPlan:
         if result != current:
             self.changes[key] = result
 
-    def _get_implicit_domains(self, key: str) -> str:
-        """Return the administrator's tables that Postfix searches while a domain list is unset."""
-        if not key.endswith("_domains"):
-            return ""
-        maps = key.replace("_domains", "_maps")
-        tables = self._current.get(maps, "")
-        for entry in _split(self._wanted.get(maps, "")):
+    def _list_other_tables(self, key: str) -> str:
+        """Return the entries of a list that are not mailraft's."""
+        tables = self._current.get(key, "")
+        for entry in _split(self._wanted.get(key, "")):
             tables = _remove(tables, entry)
         return tables
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import tomllib
+from pathlib import PurePosixPath
 
 from . import program, services, system
 from .archive import Bundle
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, RefusedError
 from .files import FilePlan
-from .paths import MAP_FILE, TLS_CERTIFICATE
+from .paths import MAP_FILE, SETTINGS_DIRECTORY, TLS_CERTIFICATE
 from .postfix import MAIN_CF, MASTER_CF, PostfixPlan
 
 _FAIL2BAN_START_S = 30.0
@@ -23,6 +25,7 @@ def install(run: Installation, bundle: Bundle) -> None:
     program.check_host(run, bundle)
     services.check_no_node_is_dropped(run)
     files = FilePlan(run, bundle)
+    _check_data_directories(run, files)
     _refuse_conflicts(files.conflicts + (PostfixPlan(run).conflicts if serves_mail else []))
 
     state.cluster_id, state.host = manifest.cluster_id, manifest.host
@@ -81,6 +84,27 @@ def _read_cluster_id(run: Installation) -> str:
         return str(cluster_map.get("cluster_id") or cluster_map.get("clusterId") or "")
     except (ValueError, AttributeError):
         return ""  # The file is reported as a conflict.
+
+
+def _check_data_directories(run: Installation, files: FilePlan) -> None:
+    """Raise RefusedError if a node would leave its data behind and start with another directory."""
+    for config in (each.config for each in run.manifest.services if each.kind == "node"):
+        old, new = (_parse_data_dir(each) for each in (run.host.read(config), files.read(config)))
+        if old and new and any(run.host.path(old).glob("*")):
+            target = run.host.path(new)
+            if not (target.exists() and target.samefile(run.host.path(old))):
+                raise RefusedError(
+                    f"{config} has its data in {old}, but the bundle expects it in {new}",
+                    "stop the node, and move or mount its data there",
+                )
+
+
+def _parse_data_dir(content: bytes | None) -> str:
+    try:
+        data_dir = tomllib.loads((content or b"").decode())["data_dir"]
+    except (ValueError, KeyError):
+        return ""
+    return str(PurePosixPath(SETTINGS_DIRECTORY, str(data_dir)))
 
 
 def _refuse_conflicts(conflicts: list[str]) -> None:
