@@ -1,0 +1,203 @@
+"""Runs Debian 12 machines under systemd-nspawn, on a private network without a route to any other.
+
+The machines are overlays of one root file system, which has systemd, SSH and curl, but neither
+Python nor Postfix. Its APT cache and a directory of wheels replace the package mirrors.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import psutil
+
+import lock_entries
+
+BASE_PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,curl,ca-certificates,iproute2"
+CACHED_PACKAGES = (
+    *("python3", "python3-venv", "python3-systemd", "g++"),
+    *("postfix", "fail2ban", "nftables", "logrotate"),
+)
+WHEELS = "/var/cache/wheels"
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+BOOT_DEADLINE_S = 180
+COMMAND_DEADLINE_S = 1200
+
+
+def find_missing_requirement() -> str:
+    """Return why the machines cannot run here, or "" if they can."""
+    for program in ("debootstrap", "systemd-nspawn", "ip", "nsenter", "ssh-keygen", "openssl"):
+        if shutil.which(program) is None:
+            return f"{program} is not installed"
+    return "" if os.geteuid() == 0 else "only root can create containers"
+
+
+def _run(*command: str | Path) -> None:
+    subprocess.run(command, check=True, timeout=COMMAND_DEADLINE_S, stdout=subprocess.DEVNULL)
+
+
+def wait_until(condition: Callable[[], object], what: str, deadline_s: float = 180) -> None:
+    """Poll a condition until it holds, or fail with `what` after the deadline."""
+    deadline = time.monotonic() + deadline_s
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(1)
+
+
+def build_root(root: Path) -> None:
+    """Create the root file system, or bring the wheels of an existing one up to date."""
+    complete = root / "etc/pip.conf"
+    if not complete.exists():
+        shutil.rmtree(root, ignore_errors=True)
+        root.parent.mkdir(parents=True, exist_ok=True)
+        _run("debootstrap", "--variant=minbase", f"--include={BASE_PACKAGES}", "bookworm", root)
+        # A mirror or snapshot may serve Release files whose validity period has ended.
+        (root / "etc/apt/apt.conf.d/90trial").write_text('Acquire::Check-Valid-Until "false";\n')
+        _run("chroot", root, "apt-get", "update")
+        _run("chroot", root, "apt-get", "install", "--yes", "--download-only", *CACHED_PACKAGES)
+        for name in ("resolv.conf", "machine-id"):
+            (root / "etc" / name).write_text("")
+        complete.write_text(f"[global]\nno-index = true\nfind-links = {WHEELS}\n")
+    lock, pyproject = lock_entries.LOCK.read_text(), lock_entries.PYPROJECT.read_text()
+    names = lock_entries.find_required(lock, pyproject, ["node", "gateway", "hook", "oauth"])
+    entries = lock_entries.select_entries(lock, [*names, "setuptools", "wheel"])
+    wheels = root / WHEELS.lstrip("/")
+    downloaded, wanted = wheels / "downloaded.txt", wheels / "wanted.txt"
+    if not downloaded.exists() or downloaded.read_text() != entries:
+        wheels.mkdir(exist_ok=True)
+        wanted.write_text(entries)
+        pip = (sys.executable, "-m", "pip", "download", "--no-deps", "--dest", wheels)
+        _run(*pip, "--python-version", "3.11", "--requirement", wanted)
+        wanted.rename(downloaded)
+
+
+class Machine:
+    """A container with its own file system, network namespace and systemd."""
+
+    def __init__(self, name: str, namespace: str, root: Path) -> None:
+        self.name, self.root = name, root
+        self._namespace = namespace
+        self._nspawn: subprocess.Popen[bytes] | None = None
+        self._init = 0
+
+    def write(self, path: str, content: str | bytes, mode: int = 0o644) -> None:
+        """Create a file on the machine."""
+        target = self.root / path.lstrip("/")
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_bytes(content.encode() if isinstance(content, str) else content)
+        target.chmod(mode)
+
+    def boot(self) -> None:
+        """Start the machine and wait until systemd has started its services."""
+        # With --keep-unit, each container needs a control group of its own.
+        enter = "".join(
+            f"mkdir -p {each} && echo $$ > {each}/cgroup.procs && " for each in self._cgroups()
+        )
+        nspawn = shlex.join(
+            (
+                *("systemd-nspawn", "--boot", "--keep-unit", "--register=no", "--console=pipe"),
+                *(f"--directory={self.root}", f"--machine={self._namespace}"),
+                *(f"--hostname={self.name}", "--resolv-conf=off", "--link-journal=no"),
+                f"--network-namespace-path=/run/netns/{self._namespace}",
+                "--capability=CAP_NET_ADMIN",  # fail2ban changes the namespace's packet filter.
+            )
+        )
+        with self.root.with_name("console.log").open("ab") as log:
+            self._nspawn = subprocess.Popen(
+                ["sh", "-c", f"{enter}exec {nspawn}"],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        wait_until(self._has_booted, f"{self.name} to boot", BOOT_DEADLINE_S)
+
+    def _has_booted(self) -> bool:
+        assert self._nspawn is not None
+        assert self._nspawn.poll() is None, self.root.with_name("console.log").read_text()
+        try:
+            children = psutil.Process(self._nspawn.pid).children()
+            self._init = next((each.pid for each in children if each.name() == "systemd"), 0)
+        except psutil.NoSuchProcess:
+            return False
+        if not self._init:
+            return False
+        state = self.try_run("systemctl is-system-running").stdout.strip()
+        return state in ("running", "degraded")
+
+    def kill(self) -> None:
+        """End all processes of the machine at once, as a crash does."""
+        if self._nspawn is None:
+            return
+        if self._nspawn.poll() is None:
+            os.kill(self._init or self._nspawn.pid, signal.SIGKILL)
+        self._nspawn.wait(BOOT_DEADLINE_S)
+        self._nspawn, self._init = None, 0
+        for cgroup in self._cgroups():
+            for directory, _, _ in os.walk(cgroup, topdown=False):
+                Path(directory).rmdir()
+
+    def _cgroups(self) -> list[Path]:
+        """Return the machine's control group in each hierarchy that systemd uses."""
+        top = Path("/sys/fs/cgroup")
+        hierarchies = [top / "systemd", top / "unified"] if (top / "systemd").is_dir() else [top]
+        return [each / self._namespace for each in hierarchies if each.is_dir()]
+
+    def try_run(self, script: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        """Run a shell script as root. Its standard error is merged into `stdout`."""
+        enter = ("nsenter", f"--target={self._init}", "--all", "--root", "--wd")
+        return subprocess.run(
+            [*enter, "bash", "-e", "-o", "pipefail", "-c", f"cd\n{script}"],
+            env={"PATH": PATH, "HOME": "/root", "LANG": "C.UTF-8"},
+            input=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=COMMAND_DEADLINE_S,
+            check=False,
+        )
+
+    def run(self, script: str, stdin: str = "") -> str:
+        """Run a shell script as root and return its output. Fail if the script fails."""
+        result = self.try_run(script, stdin)
+        assert result.returncode == 0, f"{self.name}: {script}\n{result.stdout}"
+        return result.stdout
+
+
+@contextmanager
+def create_machines(
+    base: Path, directory: Path, addresses: Mapping[str, str]
+) -> Iterator[dict[str, Machine]]:
+    """Yield a machine for each name, connected by a bridge but not yet booted."""
+    switch = f"mailraft-{os.getpid()}"
+    with ExitStack() as stack:
+        _run("ip", "netns", "add", switch)
+        stack.callback(_run, "ip", "netns", "delete", switch)
+        _run("ip", "-n", switch, "link", "add", "bridge0", "up", "type", "bridge")
+        machines = {}
+        for name, address in addresses.items():
+            namespace = f"{switch}-{name}"
+            _run("ip", "netns", "add", namespace)
+            stack.callback(_run, "ip", "netns", "delete", namespace)
+            peer = ("type", "veth", "peer", "eth0", "netns", namespace)
+            _run("ip", "-n", switch, "link", "add", "name", f"to-{name}", *peer)
+            _run("ip", "-n", switch, "link", "set", f"to-{name}", "master", "bridge0", "up")
+            _run("ip", "-n", namespace, "address", "add", f"{address}/24", "dev", "eth0")
+            for interface in ("eth0", "lo"):
+                _run("ip", "-n", namespace, "link", "set", interface, "up")
+            upper, work, root = (directory / name / each for each in ("upper", "work", "root"))
+            for each in (upper, work, root):
+                each.mkdir(mode=0o755, parents=True, exist_ok=True)
+            layers = f"lowerdir={base},upperdir={upper},workdir={work}"
+            _run("mount", "-t", "overlay", "overlay", "-o", layers, root)
+            stack.callback(_run, "umount", root)
+            machines[name] = Machine(name, namespace, root)
+            stack.callback(machines[name].kill)
+        yield machines

@@ -1,0 +1,322 @@
+"""Follows docs/mail-server.md on Debian machines that run under systemd-nspawn.
+
+The tests are the stages of one trial, and each continues from the state that the previous one left.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import shutil
+import subprocess
+import textwrap
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import debian_hosts
+from debian_hosts import Machine, wait_until
+from tidy import ROOT
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+
+GUIDE = (ROOT / "docs/mail-server.md").read_text("utf-8")
+FIRST_HOSTS = ("mail1", "mail2", "mail3")
+ADDRESSES = {f"mail{n}": f"10.0.0.{n}" for n in range(1, 5)} | {"workstation": "10.0.0.9"}
+CERTIFICATES = "/etc/letsencrypt/live/mail.example.org"
+SUBJECT = "Subject: Harbour walk on Saturday"
+NEW_VERSION = "99.0.0"
+_APT_PROGRESS = re.compile(
+    r"Reading package lists.*^Processing triggers.*?\n", re.DOTALL | re.MULTILINE
+)
+
+
+def read_commands(heading: str) -> str:
+    """Return the code blocks of a section of the guide, including those of its subsections."""
+    level = heading.split(maxsplit=1)[0]
+    section = re.split(rf"\n#{{2,{len(level)}}} ", GUIDE.partition(f"\n{heading}\n")[2])[0]
+    assert section, f"the guide has no section {heading}"
+    return textwrap.dedent("".join(re.findall(r"^    .*\n", section, re.MULTILINE)))
+
+
+@dataclass
+class Site:
+    """The machines of the trial, and the checkout in which the administrator works."""
+
+    machines: dict[str, Machine]
+    checkout: str = "mailraft"
+    sent: int = 0
+
+    def __getitem__(self, name: str) -> Machine:
+        return self.machines[name]
+
+    def follow(self, heading: str) -> str:
+        """Run the commands of a section of the guide, and return their output."""
+        output = self.run(read_commands(heading))
+        print(f"\n{heading}", *_APT_PROGRESS.sub("", output).splitlines(), sep="\n")
+        return output
+
+    def run(self, script: str) -> str:
+        """Run commands in the administrator's shell on the workstation."""
+        shell = f"cd {self.checkout}; [ ! -e .venv ] || . .venv/bin/activate\n"
+        return self["workstation"].run(shell + script)
+
+    def copy_checkout(self, version: str = "") -> None:
+        """Put this tree on the workstation, optionally as another version."""
+        target = self["workstation"].root / "root" / self.checkout
+        listing = ("git", "ls-files", "--cached", "--others", "--exclude-standard")
+        for name in subprocess.check_output(listing, cwd=ROOT, text=True).splitlines():
+            if (ROOT / name).is_file():
+                (target / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(ROOT / name, target / name)
+        if version:
+            project = target / "pyproject.toml"
+            text = re.sub(r"(?m)^version = .*", f'version = "{version}"', project.read_text())
+            project.write_text(text)
+
+    def change(self, options: str, *hosts: str) -> None:
+        """Change the description, and copy the new bundles without installing them."""
+        self.run(f"mailraft setup ~/mail {options}")
+        for host in hosts:
+            self.run(f"scp ~/mail/bundles/{host}.bundle root@{host}:")
+
+    def deliver(self, sender: str, reader: str) -> None:
+        """Submit a mail on one host, and read it over IMAP on another."""
+        self.sent += 1
+        curl = "curl --silent --show-error --user alice:secret --connect-to"
+        self.run(
+            f"{curl} ::{sender}: --ssl-reqd smtp://mail.example.org:587 --retry 5 "
+            "--retry-all-errors --upload-file tests/data/plain.eml "
+            "--mail-from alice@example.org --mail-rcpt alice@example.org"
+        )
+        fetch = f"{curl} ::{reader}: 'imaps://mail.example.org/INBOX;UID={self.sent}' || true"
+
+        def has_arrived() -> bool:
+            self[sender].run("postqueue -f")
+            return SUBJECT in self.run(fetch)
+
+        wait_until(has_arrived, f"mail {self.sent} to arrive")
+
+    def wait_until_healthy(self) -> None:
+        """Wait until the cluster has no alarm."""
+        wait_until(lambda: self.run("mailraft cluster status || true").startswith("OK"), "OK")
+
+    def list_processes(self, host: str) -> dict[str, tuple[str, str]]:
+        """Return the id and the executable of the main process of each mailraft unit."""
+        units = self[host].run("systemctl list-units --plain --no-legend 'mailraft-*.service'")
+        processes = {}
+        for unit in (line.split()[0] for line in units.splitlines()):
+            pid = self[host].run(f"systemctl show --value --property MainPID {unit}").strip()
+            command = self[host].run(f"cat /proc/{pid}/cmdline")
+            processes[unit.removesuffix(".service")] = (pid, command.split("\0")[0])
+        return processes
+
+
+def _issue_certificate(directory: Path) -> tuple[str, str]:
+    certificate, key = directory / "fullchain.pem", directory / "privkey.pem"
+    subprocess.run(
+        [
+            *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "90"),
+            *("-subj", "/CN=mail.example.org", "-addext", "subjectAltName=DNS:mail.example.org"),
+            *("-out", certificate, "-keyout", key),
+        ],
+        check=True,
+        capture_output=True,
+    )
+    return certificate.read_text(), key.read_text()
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    """Yield machines that have what the guide requires, and nothing of mailraft."""
+    if reason := debian_hosts.find_missing_requirement():
+        pytest.skip(reason)
+    base, directory = ROOT / "build/debian-root", tmp_path_factory.mktemp("machines")
+    debian_hosts.build_root(base.resolve())
+    certificate, key = _issue_certificate(directory)
+    subprocess.run(["ssh-keygen", "-q", "-N", "", "-f", directory / "ssh"], check=True)
+    names = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in ADDRESSES.items())]
+    names += [f"{ADDRESSES[each]} mail.example.org" for each in FIRST_HOSTS]
+    with debian_hosts.create_machines(base.resolve(), directory, ADDRESSES) as machines:
+        for name, machine in machines.items():
+            machine.write("/etc/hostname", f"{name}\n")
+            machine.write("/etc/hosts", "\n".join([*names, ""]))
+            machine.write("/usr/local/share/ca-certificates/trial.crt", certificate)
+            if name == "workstation":
+                machine.write("root/.ssh/id_rsa", (directory / "ssh").read_text(), 0o600)
+                machine.write("root/.ssh/config", "StrictHostKeyChecking accept-new\n")
+                # The administrator is root here.
+                machine.write("/usr/local/bin/sudo", '#!/bin/sh\nexec "$@"\n', 0o755)
+            else:
+                machine.write("root/.ssh/authorized_keys", (directory / "ssh.pub").read_text())
+                machine.write(f"{CERTIFICATES}/fullchain.pem", certificate)
+                machine.write(f"{CERTIFICATES}/privkey.pem", key, 0o600)
+            machine.boot()
+            machine.run(
+                "cat /usr/local/share/ca-certificates/* >> /etc/ssl/certs/ca-certificates.crt"
+            )
+        created = Site(machines)
+        created.copy_checkout()
+        yield created
+
+
+def test_three_hosts_from_nothing(site: Site) -> None:
+    """The guide leads from bare hosts to a mail that is submitted and read, in ten commands."""
+    script = read_commands("## Three machines").replace("\\\n", " ")
+    commands = [line for line in script.splitlines() if line.split()[0] not in ("for", "done")]
+    assert len(commands) <= 10
+    assert not re.search(r"[<>]|\btee\b", script), "the guide must not write files by hand"
+    assert site["mail1"].try_run("command -v python3 postfix").returncode != 0
+
+    assert SUBJECT in site.follow("## Three machines")
+    site.sent = 1
+    for host in FIRST_HOSTS:
+        assert site[host].run("systemctl is-system-running") == "running\n"
+        assert site[host].run("find / -xdev -name admin.key -o -name ca.key") == ""
+        assert "core: native" in site[host].run("mailraft version")
+        assert site[host].run("postconf -Fh submission/inet/chroot") == "y\n"
+
+
+def test_a_repeated_installation_changes_nothing(site: Site) -> None:
+    """The same bundle restarts nothing, and the bundle of another host is refused."""
+    before = site.list_processes("mail1")
+    assert json.loads(site["mail1"].run("sh mail1.bundle --json"))["changes"] == []
+    site.run("scp ~/mail/bundles/mail2.bundle root@mail1:")
+    refused = site["mail1"].try_run("sh mail2.bundle; rm mail2.bundle")
+    assert (refused.returncode, "this host is mail1" in refused.stdout) == (2, True)
+    assert site.list_processes("mail1") == before
+
+
+def test_local_edits_survive_a_change(site: Site) -> None:
+    """A new domain restarts only the gateway, and keeps edits of its settings and of Postfix."""
+    host = site["mail1"]
+    host.run("printf '\\nspam_to_junk = true\\n' >> /etc/mailraft/gateway.toml")
+    host.run("postconf message_size_limit=20000000")
+    before = site.list_processes("mail1")
+    site.change("--domain example.net", "mail1")
+    assert "would restart mailraft-gateway" in host.run("sh mail1.bundle --dry-run")
+    assert site.list_processes("mail1") == before
+    print(host.run("sh mail1.bundle"))
+
+    after = site.list_processes("mail1")
+    assert [unit for unit in before if before[unit] != after[unit]] == ["mailraft-gateway"]
+    settings = host.run("cat /etc/mailraft/gateway.toml")
+    assert "example.net" in settings
+    assert "spam_to_junk" in settings
+    parameters = host.run("postconf -h message_size_limit virtual_mailbox_domains")
+    assert parameters == "20000000\nexample.org, example.net\n"
+
+
+def test_fail2ban_logrotate_and_certbot_hook(site: Site, tmp_path: Path) -> None:
+    """Failed logins ban an address, audit logs are rotated, and a renewal reaches the gateway."""
+    host, guesser = site["mail2"], site["mail4"]
+    login = "curl --silent --max-time 20 --connect-to ::mail2: imaps://mail.example.org --user"
+
+    def guess() -> bool:
+        guesser.run(f"for user in a b c d; do {login} $user$RANDOM:wrong & done; wait")
+        return ADDRESSES["mail4"] in host.run("nft list ruleset")
+
+    wait_until(guess, "the ban")
+    assert guesser.try_run(f"{login} alice:secret").returncode == 7  # The connection is refused.
+    host.run("fail2ban-client unban --all")
+
+    host.run("logrotate --force /etc/logrotate.d/mailraft")
+    site.deliver("mail2", "mail2")
+    host.run("cd /var/log/mailraft; test -s gateway.audit.jsonl.1 -a -s gateway.audit.jsonl")
+
+    certificate, key = _issue_certificate(tmp_path)
+    for machine in site.machines.values():
+        machine.run("cat >> /etc/ssl/certs/ca-certificates.crt", certificate)
+    host.write(f"{CERTIFICATES}/fullchain.pem", certificate)
+    host.write(f"{CERTIFICATES}/privkey.pem", key, 0o600)
+    host.run("/etc/letsencrypt/renewal-hooks/deploy/mailraft")
+    for port in ("993", "587 -starttls smtp"):
+        connect = f"openssl s_client -connect mail2:{port}"
+        wait_until(lambda c=connect: certificate in host.try_run(c).stdout, "the new certificate")
+
+
+def test_mail_is_delivered_while_a_host_is_down(site: Site) -> None:
+    """Two hosts serve mail, neither restarts its node, and the third returns after a reboot."""
+    site.change("--set node.stop_grace_s=6", *FIRST_HOSTS)
+    site["mail3"].kill()
+    site.deliver("mail1", "mail2")
+
+    before = site.list_processes("mail2")
+    refused = site["mail2"].try_run("sh mail2.bundle --timeout 0")
+    print(refused.stdout)
+    assert (refused.returncode, "would lose its majority" in refused.stdout) == (3, True)
+    assert site.list_processes("mail2") == before
+
+    site["mail3"].boot()
+    site.wait_until_healthy()
+    site.deliver("mail3", "mail3")
+
+
+def test_installing_on_all_hosts_at_once_keeps_the_quorum(site: Site) -> None:
+    """Concurrent installers restart their nodes one after the other."""
+    with ThreadPoolExecutor() as pool:
+        outputs = list(pool.map(lambda name: site[name].run(f"sh {name}.bundle"), FIRST_HOSTS))
+    assert all("restart mailraft-node@" in each for each in outputs)
+    outages = []
+    for number, name in enumerate(FIRST_HOSTS, 1):
+        show = f"systemctl show mailraft-node@{number} --value --property"
+        stopped, started = (
+            int(site[name].run(f"{show} Active{event}TimestampMonotonic"))
+            for event in ("Exit", "Enter")
+        )
+        outages.append((stopped, started))
+    # The machines share one kernel, and so one monotonic clock.
+    assert all(first[1] < second[0] for first, second in itertools.pairwise(sorted(outages)))
+    site.deliver("mail2", "mail1")
+
+
+def test_upgrade(site: Site) -> None:
+    """After the guide's upgrade, every process runs the new release and has the old mail."""
+    site.checkout = "mailraft-new"
+    site.copy_checkout(NEW_VERSION)
+    site.follow("### Upgrade")
+    for host in FIRST_HOSTS:
+        programs = [program for _, program in site.list_processes(host).values()]
+        assert len(programs) == 2
+        assert all(each.startswith(f"/opt/mailraft-{NEW_VERSION}/") for each in programs)
+        site[host].run("mailraft doctor")
+    assert site.run("mailraft upgrade status").count(NEW_VERSION) >= len(FIRST_HOSTS)
+    site.deliver("mail3", "mail1")
+
+
+def test_fourth_host(site: Site) -> None:
+    """A host that the guide adds receives replicas and serves mail."""
+    site.follow("### Add a host")
+
+    def has_replicas() -> bool:
+        nodes = json.loads(site.run("mailraft node list --json"))["nodes"]
+        return any(each["node"]["id"] == 4 and each.get("replicas") for each in nodes)
+
+    wait_until(has_replicas, "replicas on mail4")
+    site.deliver("mail4", "mail4")
+    site.wait_until_healthy()
+    site["mail4"].run("mailraft doctor")
+
+
+def test_more_processes_and_backups_after_an_interruption(site: Site) -> None:
+    """An installation that is killed halfway is completed by the next run."""
+    host = site["mail4"]
+    counts = "--set hosts.mail4.nodes=2 --set hosts.mail4.gateways=2"
+    site.change(f"{counts} --backup mail4:/srv/backup", "mail4")
+    host.run(
+        "sh mail4.bundle > log 2>&1 & "
+        "until grep -q '^start mailraft-node@5' log; do kill -0 $!; sleep 0.02; done; kill -9 $!"
+    )
+    print(host.run("cat log; sh mail4.bundle"))
+    assert sorted(site.list_processes("mail4")) == [
+        *("mailraft-backup", "mailraft-gateway", "mailraft-gateway@2"),
+        *("mailraft-node@4", "mailraft-node@5"),
+    ]
+    site.deliver("mail4", "mail4")
+    listing = "mailraft backup list --store /srv/backup --json"
+    wait_until(lambda: '"id"' in host.try_run(listing).stdout, "the first backup", 300)
+    assert "up to date" in host.run("sh mail4.bundle")
