@@ -96,7 +96,9 @@ async def export_aliases(
     force: ReplaceOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Write all aliases and forwarding addresses as a virtual file for Postfix.
+    """Write the aliases as a virtual file for Postfix.
+
+    The file includes the forwarding addresses of accounts.
 
     Example: mailraft alias export virtual --domain example.org
     """
@@ -121,10 +123,11 @@ async def export_accounts(
     force: ReplaceOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Write password hashes, quotas and disabled states as a passwd-file for Dovecot.
+    """Write the accounts as a passwd-file for Dovecot.
 
-    Only its owner can read the file. Everything that the format cannot express, such as the
-    passwords of devices, is reported. This requires the admin certificate.
+    The file holds password hashes, quotas and disabled states, and only its owner can read it.
+    Everything that the format cannot express, such as the passwords of devices, is reported. This
+    requires the admin certificate.
 
     Example: mailraft account export users
     """
