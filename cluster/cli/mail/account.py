@@ -369,7 +369,7 @@ def _to_json(account: account_pb2.Account) -> dict[str, object]:
         "max_bytes": quota.max_bytes,
         "mailboxes": account.mailboxes,
         "disabled": account.disabled,
-        "last_login_time_ms": account.last_login_time_ms or None,
+        "last_login_time_ms": account.last_login_time_ms,
     }
 
 
@@ -380,6 +380,6 @@ def _format_row(document: dict[str, object]) -> list[object]:
     cells["disabled"] = "disabled" if document["disabled"] else "enabled"
     time_ms = document["last_login_time_ms"]
     cells["last_login_time_ms"] = (
-        format_time(time_ms // 1000 * 1000) if isinstance(time_ms, int) else "-"
+        format_time(time_ms // 1000 * 1000) if isinstance(time_ms, int) and time_ms else "-"
     )
     return [*cells.values()]

@@ -210,8 +210,9 @@ def _to_json(survey: SessionSurvey) -> dict[str, Any]:
             "protocol": each.protocol,
             "address": each.address,
             "start_time_ms": each.start_time_ms,
-            "password_name": each.password_name if each.HasField("password_name") else None,
-            "master_user": each.master_user or None,
+            "login": _get_login_kind(each),
+            "password_name": each.password_name,
+            "master_user": each.master_user,
             "gateway": report.name,
             "id": each.id,
         }
@@ -220,19 +221,21 @@ def _to_json(survey: SessionSurvey) -> dict[str, Any]:
     ]
     sessions.sort(key=lambda each: (each["account"], each["start_time_ms"]))
     gateways = [
-        {"gateway": each.name, "sessions": len(each.sessions), "failure": each.failure or None}
+        {"gateway": each.name, "sessions": len(each.sessions), "failure": each.failure}
         for each in survey.reports
     ]
     return {"sessions": sessions, "gateways": gateways}
 
 
+def _get_login_kind(session: pb.ClientSession) -> str:
+    if session.master_user:
+        return "master"
+    return "password" if session.HasField("password_name") else "external"
+
+
 def _format_row(session: dict[str, Any]) -> tuple[object, ...]:
-    if session["master_user"]:
-        login = f"master:{session['master_user']}"
-    elif session["password_name"] is None:
-        login = "external"
-    else:
-        login = f"password:{session['password_name']}".removesuffix(":")
+    detail = session["master_user"] or session["password_name"]
+    login = f"{session['login']}:{detail}" if detail else session["login"]
     since = format_time(session["start_time_ms"] // 1000 * 1000)
     return (
         session["account"],

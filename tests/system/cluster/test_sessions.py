@@ -108,6 +108,8 @@ def _administer(cluster: LocalCluster, one: GatewayProcess, two: GatewayProcess)
         assert len(who()) == len(who(HOST)) == 7
         assert who("b*") == [("bob", "imap", ""), ("bob", "pop3", "")]
         assert who("192.0.2.0/24") == []
+        logins = sorted(line.split()[4] for line in run("who", "ann").stdout.splitlines()[1:])
+        assert logins == [*["password"] * 3, *["password:phone"] * 2]
 
         assert run("kick", "bob", "--dry-run").stdout.startswith("dry run: kicked connections=2\n")
         assert run("kick", "bob").stdout.startswith("kicked connections=2\n")
