@@ -82,6 +82,7 @@ def _matches(pattern: str, name: str) -> bool:
 def _check_expiry(
     path: Path, expiry_s: float, warning_days: int, advice: str, detail: str = ""
 ) -> Finding:
+    path = path.parent.resolve() / path.name  # Processes may name one file in different ways.
     date, left_s = time.strftime("%Y-%m-%d", time.gmtime(expiry_s)), expiry_s - time.time()
     if left_s <= 0:
         return Finding.failed(path.name, f"{path}{detail} expired on {date}", advice)

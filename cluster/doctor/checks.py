@@ -8,12 +8,11 @@ from mailraft.cluster.doctor.certificates import check_certificates
 from mailraft.cluster.doctor.clock import check_clock
 from mailraft.cluster.doctor.delivery import check_delivery
 from mailraft.cluster.doctor.disks import check_disks
-from mailraft.cluster.doctor.findings import Finding, Status
+from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.health import check_cluster
 from mailraft.cluster.doctor.host import Host
 from mailraft.cluster.doctor.ports import check_ports
-from mailraft.cluster.doctor.postfix import check_postfix, uses_postfix
-from mailraft.cluster.doctor.postfix_instance import Postfix
+from mailraft.cluster.doctor.postfix import check_postfix
 from mailraft.cluster.doctor.processes import check_processes
 from mailraft.cluster.doctor.programs import ProgramError
 from mailraft.cluster.doctor.services import check_services
@@ -22,17 +21,6 @@ from mailraft.cluster.doctor.units import check_units
 from mailraft.cluster.errors import ClusterError, SettingsError
 
 Check = Callable[[Host], Iterator[Finding]]
-
-
-def _check_delivery(host: Host) -> Iterator[Finding]:
-    if not uses_postfix(host):
-        yield from check_delivery(host, None)
-    # A Postfix with the wrong domains or transport would relay the test message to another host.
-    elif any(each.status is Status.FAILED for each in check_postfix(host)):
-        yield Finding.skipped("SMTP", "Postfix has failed its checks, so LMTP is used directly")
-        yield from check_delivery(host, None)
-    else:
-        yield from check_delivery(host, Postfix(host.postfix_directory))
 
 
 CHECKS: Mapping[str, Check] = {
@@ -46,7 +34,7 @@ CHECKS: Mapping[str, Check] = {
     "processes": check_processes,
     "services": check_services,
     "postfix": check_postfix,
-    "delivery": _check_delivery,
+    "delivery": check_delivery,
 }
 
 

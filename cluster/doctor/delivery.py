@@ -23,9 +23,10 @@ from mailraft.client import Client, Consistency, errors
 from mailraft.cluster.doctor import mail_client
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import Host
-from mailraft.cluster.doctor.postfix import find_gateway
+from mailraft.cluster.doctor.postfix import find_gateway, find_route_to_gateway, uses_postfix
 from mailraft.cluster.doctor.postfix_instance import Postfix, SmtpService, find_delay_reason
 from mailraft.cluster.doctor.programs import ProgramError
+from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.process.settings import GatewaySettings, list_listeners
 from mailraft.cluster.setup.identities import DOCTOR_ACCOUNTS
 from mailraft.gateway.common.address_syntax import ascii_domain
@@ -33,6 +34,7 @@ from mailraft.wire import passwords
 from mailraft.wire.credentials import Credentials
 
 ARRIVAL_TIMEOUT_S = 30.0
+LOCK_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.1
 POLLS_PER_QUEUE_LISTING = 10
 _CERTIFICATE_ADVICE = (
@@ -50,8 +52,7 @@ class _StepError(Exception):
         self.finding = Finding.failed(subject, message, advice)
 
 
-def check_delivery(host: Host, postfix: Postfix | None) -> Iterator[Finding]:
-    """Deliver through `postfix`, or directly over LMTP if it is None."""
+def check_delivery(host: Host) -> Iterator[Finding]:
     if (gateway := find_gateway(host)) is None:
         yield Finding.skipped("delivery", "no gateway of this host accepts mail")
         return
@@ -60,12 +61,20 @@ def check_delivery(host: Host, postfix: Postfix | None) -> Iterator[Finding]:
         message = "no delivery was tested, because no certificate here may create the test account"
         yield Finding.warning("account", message, _CERTIFICATE_ADVICE)
         return
+    postfix, domain = None, ascii_domain(gateway.domains[0] if gateway.domains else gateway.name)
+    if uses_postfix(host):
+        # Postfix would relay the message to another host if it did not deliver the domain here.
+        if route := find_route_to_gateway(host.postfix_directory, gateway):
+            postfix, domain = route
+        else:
+            message = "Postfix is not known to deliver to the gateway, so LMTP is used directly"
+            yield Finding.skipped("SMTP", message)
     if isinstance(credentials, Credentials):
         client = Client(gateway.servers, certs=credentials.directory, name=credentials.name)
     else:
         client = Client(gateway.servers, insecure=True)
     with client, _lock_directory(host):
-        findings = _DeliveryTest(client, gateway, postfix).run()
+        findings = _DeliveryTest(client, gateway, postfix, domain).run()
     yield from findings
 
 
@@ -74,21 +83,34 @@ def _lock_directory(host: Host) -> Iterator[None]:
     """Keep concurrent runs on one host from deleting each other's account."""
     descriptor = os.open(host.directory, os.O_RDONLY)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        deadline = time.monotonic() + LOCK_TIMEOUT_S
+        while not _try_lock(descriptor):
+            if time.monotonic() > deadline:
+                raise ClusterError("another `mailraft doctor` is still testing a delivery")
+            time.sleep(POLL_INTERVAL_S)
         yield
     finally:
         os.close(descriptor)
 
 
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
 class _DeliveryTest:
-    def __init__(self, client: Client, gateway: GatewaySettings, postfix: Postfix | None) -> None:
+    def __init__(
+        self, client: Client, gateway: GatewaySettings, postfix: Postfix | None, domain: str
+    ) -> None:
         self._client, self._gateway, self._postfix = client, gateway, postfix
         # Each host always uses the same name, so that a run removes what a killed one has left.
         identity = repr((socket.gethostname(), gateway.servers, list_listeners(gateway)))
         self._account = DOCTOR_ACCOUNTS.replace(
             "*", hashlib.sha256(identity.encode()).hexdigest()[:12]
         )
-        domain = ascii_domain(gateway.domains[0] if gateway.domains else gateway.name)
         self._address = f"{self._account}@{domain}"
         self._password, self._token = secrets.token_urlsafe(), secrets.token_hex(16)
         self._queue_id = ""  # This is set while the message may be in Postfix's queue.

@@ -23,7 +23,8 @@ _NETWORK_ADVICE = (
 
 
 def check_cluster(host: Host) -> Iterator[Finding]:
-    credentials = next(filter(None, (each.load_credentials() for each in host.processes)), None)
+    candidates = (each.load_credentials() for each in host.processes)
+    credentials = next((each for each in candidates if each is not None), None)
     if credentials is None:
         yield Finding.skipped("cluster", "no process has valid settings and certificates")
         return

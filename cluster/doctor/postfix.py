@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from mailraft.cluster.doctor.findings import Finding
+from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.doctor.host import Host
 from mailraft.cluster.doctor.ports import to_local_address
 from mailraft.cluster.doctor.postfix_instance import Postfix, find_delay_reason, split_list
@@ -22,6 +24,7 @@ _MAPS = {
     "smtpd_sender_login_maps": "senders",
 }
 _TRANSPORTS = ("virtual_transport", "mailbox_transport", "local_transport")
+_DOMAIN = re.compile(r"\w[\w.-]*")
 
 
 def find_gateway(host: Host) -> GatewaySettings | None:
@@ -54,6 +57,23 @@ def check_postfix(host: Host) -> Iterator[Finding]:
     yield from _PostfixChecks(postfix, gateway).run()
 
 
+def find_route_to_gateway(
+    directory: Path | None, gateway: GatewaySettings
+) -> tuple[Postfix, str] | None:
+    """Return Postfix and a domain that it delivers to the gateway, or None if a check fails."""
+    try:
+        postfix = Postfix(directory)
+        checks = _PostfixChecks(postfix, gateway)
+        if any(each.status is Status.FAILED for each in checks.run()):
+            return None
+    except ProgramError:
+        return None
+    # A gateway without `domains` accepts every domain.
+    listed = postfix.list_values(checks.domain_parameter)
+    domains = [*map(ascii_domain, gateway.domains), *filter(_DOMAIN.fullmatch, listed)]
+    return (postfix, domains[0]) if domains else None
+
+
 class _PostfixChecks:
     def __init__(self, postfix: Postfix, gateway: GatewaySettings) -> None:
         self._postfix, self._gateway = postfix, gateway
@@ -61,13 +81,18 @@ class _PostfixChecks:
         self._is_smtpd_chrooted = any(
             postfix.is_chrooted(f"{each.name}/inet") for each in self._services
         )
+        self._transport = next(filter(self._delivers_to_gateway, _TRANSPORTS), None)
+        is_virtual = self._transport in (None, "virtual_transport")
+        self.domain_parameter = "virtual_mailbox_domains" if is_virtual else "mydestination"
 
     def run(self) -> Iterator[Finding]:
         gateway, parameters = self._gateway, self._postfix.parameters
-        transport = next(filter(self._delivers_to_gateway, _TRANSPORTS), None)
-        yield self._check_transport(transport)
-        if transport in (None, "virtual_transport"):
-            yield from map(self._check_domain, map(ascii_domain, gateway.domains))
+        # Only root may ask for the status.
+        if os.geteuid() == 0 and not self._postfix.is_running():
+            advice = "run `systemctl enable postfix` and `systemctl restart postfix`"
+            yield Finding.failed("status", "Postfix is not running", advice)
+        yield self._check_transport(self._transport)
+        yield from map(self._check_domain, map(ascii_domain, gateway.domains))
         if gateway.postfix_maps_address:
             yield from (self._check_map(parameter, name) for parameter, name in _MAPS.items())
         if gateway.postfix_policy_address:
@@ -102,9 +127,9 @@ class _PostfixChecks:
         return self._report_mismatch("virtual_transport", value, address)
 
     def _check_domain(self, domain: str) -> Finding:
-        postfix, parameter = self._postfix, "virtual_mailbox_domains"
+        postfix, parameter = self._postfix, self.domain_parameter
         try:
-            if postfix.lists_domain("mydestination", domain):
+            if parameter != "mydestination" and postfix.lists_domain("mydestination", domain):
                 return Finding.failed(
                     domain,
                     "the domain is in mydestination, so its mail goes to the users of this machine",

@@ -45,6 +45,9 @@ class Postfix:
     def list_values(self, name: str) -> list[str]:
         return split_list(self.parameters.get(name, ""))
 
+    def is_running(self) -> bool:
+        return run_program("postfix", *self._options, "status").returncode == 0
+
     def is_chrooted(self, service: str) -> bool:
         return self._fields.get(f"{service}/chroot") == "y"
 

@@ -34,8 +34,7 @@ SLOW_CALL_MARKER = f'"event": "{EVENT}"'  # Marks the log line of a slow call.
 _NAMED_BY_DIRECTORY = frozenset({"node.toml", "router.toml", "audit.jsonl"})
 # Settings that hold paths, which could identify the operator.
 _PATH_SETTINGS = frozenset(
-    {"map_file", "certs_folder", "data_dir", "audit_file", "log_key_file"}
-    | {"sieve_before", "sieve_after", "sieve_global_dir"}
+    {"certs_folder", "data_dir"} | {"sieve_before", "sieve_after", "sieve_global_dir"}
 )
 
 
@@ -105,13 +104,21 @@ def read_configuration(file: Path, *, redacted: bool) -> dict[str, object]:
     loaded = settings.load(settings.infer_settings_class(file), file)
     return {
         each.name: {
-            "value": "a path"
-            if redacted and each.value and each.name in _PATH_SETTINGS
-            else each.value,
+            "value": _redact_setting(each) if redacted else each.value,
             "from": each.origin,
         }
         for each in settings.list_effective(loaded, file)
     }
+
+
+def _redact_setting(setting: settings.EffectiveSetting) -> object:
+    name, value = setting.name, setting.value
+    if value and (name in _PATH_SETTINGS or name.endswith("_file") or name.startswith("tls_")):
+        return "a path"
+    # The tables of the login back ends name the operator's servers and users.
+    if value and isinstance(value, str | list) and ("." in name or name == "master_users"):
+        return "redacted"
+    return value
 
 
 def find_audit_file(file: Path) -> Path | None:

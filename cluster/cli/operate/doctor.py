@@ -52,7 +52,7 @@ def doctor(
     ] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Check this host from its settings to a test delivery, and say how to fix each failure.
+    """Check this host, and say how to fix each failure.
 
     The checks are settings, certificates, clock, disks, units, ports, cluster, processes, services,
     postfix and delivery. The last one sends a message through Postfix to a temporary account, reads

@@ -83,15 +83,26 @@ def infer_settings_class(
 
 
 def list_effective(loaded: ProcessSettings, path: Path | None) -> list[EffectiveSetting]:
-    """Return the value and source of every setting that `load` produced from the file at `path`."""
-    values = loaded.model_dump(mode="json")
-    in_file, in_environment = _read(path).keys(), list_environment_names()
-    origins: dict[str, Origin] = {
-        **dict.fromkeys(values, "default"),
-        **dict.fromkeys(in_file, "file"),
-        **dict.fromkeys(in_environment, "environment"),
-    }
-    return [EffectiveSetting(name, value, origins[name]) for name, value in values.items()]
+    """Return the value and source of every setting that `load` produced from the file at `path`.
+
+    A setting in a table has a name such as `ldap.urls`.
+    """
+    in_file, in_environment = _read(path), list_environment_names()
+    variables = {name.lower() for name in os.environ}
+    effective = []
+    for name, value in loaded.model_dump(mode="json").items():
+        origin: Origin = "file" if name in in_file else "default"
+        if not isinstance(getattr(loaded, name), BaseModel):
+            origin = "environment" if name in in_environment else origin
+            effective.append(EffectiveSetting(name, value, origin))
+            continue
+        given, table = getattr(loaded, name).model_fields_set, in_file.get(name)
+        for key, each in value.items():
+            is_overridden = f"{ENV_PREFIX}{name}__{key}".lower() in variables
+            is_in_file = isinstance(table, dict) and key in table and not is_overridden
+            origin = "file" if is_in_file else "environment" if key in given else "default"
+            effective.append(EffectiveSetting(f"{name}.{key}", each, origin))
+    return effective
 
 
 def list_environment_names() -> set[str]:
@@ -177,7 +188,7 @@ def _format_validation_error(
         case "missing":
             problem = f"is not set (in the file, or as {ENV_PREFIX}{name.upper()})"
         case "extra_forbidden":
-            suggestions = difflib.get_close_matches(name, kind.model_fields, 1)
+            suggestions = difflib.get_close_matches(name, _list_setting_names(kind), 1)
             problem = "unknown setting" + "".join(f": did you mean {each}?" for each in suggestions)
         case "value_error":
             pass
@@ -192,6 +203,15 @@ def _format_validation_error(
     more = f" ({len(others)} more)" if others else ""
     name = f"{table}.{name}" if table else name
     return f"bad setting {name}{location}: {problem}{actual}{more}"
+
+
+def _list_setting_names(kind: type[BaseModel]) -> list[str]:
+    """Return the names of all settings, including those in tables, such as `ldap.urls`."""
+    names = list(kind.model_fields)
+    for name, field in kind.model_fields.items():
+        for table in get_args(field.annotation):
+            names += (f"{name}.{key}" for key in getattr(table, "model_fields", ()))
+    return names
 
 
 def _format_actual_value(value: object) -> str:

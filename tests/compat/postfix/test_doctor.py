@@ -153,6 +153,33 @@ def test_a_stuck_message_is_explained_and_removed(mail: MailHost, change: str, t
         mail.assert_nothing_is_left()
 
 
+def test_a_gateway_without_domains(mail: MailHost) -> None:
+    """The test address is in a domain that Postfix delivers locally, never one that it relays."""
+    path = mail.host.directory / "gateway.toml"
+    changes = dict.fromkeys(("domains", "postfix_maps_address", "postfix_policy_address"))
+    times = path.stat().st_atime, path.stat().st_mtime
+    mail.host.write_settings("gateway", **changes)
+    try:
+        mail.run_doctor("delivery").expect("ok", "delivery SMTP", f"@{DOMAIN}: 2.0.0 Ok: queued")
+        with mail.change_postfix("virtual_mailbox_domains=static:all"):
+            mail.run_doctor("delivery").expect("skipped", "LMTP is used directly")
+    finally:
+        os.utime(mail.host.write_settings("gateway"), times)
+    mail.assert_nothing_is_left()
+
+
+def test_a_socket_outside_the_chroot(mail: MailHost, tmp_path: Path) -> None:
+    """A Unix socket that is correct without a chroot is reported once the service runs in one."""
+    host = InstalledHost(tmp_path)
+    host.write_settings("gateway", lmtp_address="/run/mailraft/lmtp")
+    options = ["--postfix-dir", mail.etc]
+    with mail.change_postfix("virtual_transport=lmtp:unix:/run/mailraft/lmtp"):
+        host.run_doctor("postfix", options=options).expect("ok", "virtual_transport")
+        with mail.change_postfix("-F", "lmtp/unix/chroot=y"):
+            report = host.run_doctor("postfix", options=options)
+    report.expect("failed", "virtual_transport", "in a chroot")
+
+
 def test_a_certificate_for_other_accounts(mail: MailHost) -> None:
     """A `doctor` certificate that may not create the account is reported with its fix."""
     mail.host.issue("doctor", Role.SERVICE, accounts=["other-*"])
@@ -172,9 +199,11 @@ def test_changed_settings_need_a_restart(mail: MailHost) -> None:
     report.expect("warning", "has changed since", "systemctl restart mailraft-gateway")
 
 
-def test_a_stopped_gateway(mail: MailHost) -> None:
+def test_a_stopped_gateway_and_postfix(mail: MailHost) -> None:
     """Postfix's lookups fail without a gateway. This test must be the last."""
     mail.host.children["gateway"].kill()
+    subprocess.run([postfix_instance.SBIN / "postfix", "-c", mail.etc, "stop"], check=True)
     report = mail.run_doctor("ports", "postfix")
+    report.expect("failed", "Postfix is not running", "systemctl restart postfix")
     report.expect("failed", "nothing listens", "systemctl start mailraft-gateway")
     report.expect("failed", "virtual_mailbox_maps: a lookup with postmap failed", "refused")

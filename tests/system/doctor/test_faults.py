@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from tests.compat.logins.directory_server import find_missing_requirement, run_slapd
 from tests.system.faults.clocks import JumpingChild, faketime_library
 
 import commands
@@ -98,6 +99,29 @@ def test_unusual_gateways(tmp_path: Path) -> None:
         )
         report.expect("failed", "a global Sieve script may have discarded")
         report.expect("ok", "deleted the account")
+
+
+@pytest.mark.skipif(bool(find_missing_requirement()), reason="slapd or bonsai is not installed")
+async def test_a_gateway_that_uses_only_ldap(tmp_path: Path) -> None:
+    """A directory that works, rejects the service password or is down is reported as such."""
+    host = InstalledHost(tmp_path)
+    (tmp_path / "slapd").mkdir()
+
+    async def run(*checks: str) -> Report:
+        options = ["--postfix-dir", tmp_path / "missing"]
+        return await asyncio.to_thread(host.run_doctor, *checks, options=options)
+
+    async with run_slapd(tmp_path / "slapd") as slapd:
+        host.write_settings("gateway", login_backends=["ldap"], ldap=slapd.build_settings())
+        with host.running():
+            report = await run("settings", "services", "delivery")
+        assert report.describe("failed") == []
+        report.expect("ok", "the login back end ldap responds")
+        report.expect("skipped", "IMAP", "login_backends omits the store")
+        async with slapd.stopped():
+            (await run("services")).expect("failed", "ldap is unavailable", "the table [ldap]")
+        (slapd.directory / "password").write_text("wrong")
+        (await run("services")).expect("failed", "ldap is unavailable", "bind")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a file system")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import select
+import socket
 import sys
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from broken_settings import BROKEN_SETTINGS
 from doctor_host import InstalledHost
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.ops.bundle import read_configuration
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.preflight.listeners import is_overlapping
 from mailraft.node.engine.store import Store
@@ -65,6 +68,35 @@ def test_valid_settings_that_resemble_faults(tmp_path: Path) -> None:
         imaps_address="127.0.0.1:0",
     )
     assert check(path).output == "OK gateway\n"
+
+
+def test_the_check_opens_no_connection(tmp_path: Path) -> None:
+    """Building the gateway contacts neither the cluster nor a login back end."""
+    host = InstalledHost(tmp_path)
+    (host.directory / "secret").write_text("0123456789abcdef0123456789abcdef")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        hook = {"url": f"http://{address}/", "secret_file": "secret"}
+        path = host.write_settings("gateway", server=address, login_backends=["hook"], hook=hook)
+        assert check(path).exit_code == 0
+        assert select.select([server], [], [], 0)[0] == []
+
+
+def test_the_settings_of_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each setting of a table has its own source, suggestion and redaction."""
+    host = InstalledHost(tmp_path)
+    hook = {"url": "https://users.example.org/", "secret_file": "secret", "timeout_s": 1}
+    path = host.write_settings("gateway", login_backends=["hook"], hook=hook)
+    monkeypatch.setenv("MAILRAFT_HOOK__TIMEOUT_S", "1500ms")
+    values = read_configuration(path, redacted=False)
+    assert values["hook.secret_file"] == {"value": str(host.directory / "secret"), "from": "file"}
+    assert values["hook.timeout_s"] == {"value": 1.5, "from": "environment"}
+    assert values["hook.recipients"] == {"value": True, "from": "default"}
+    redacted = str(read_configuration(path, redacted=True))
+    assert "users.example.org" not in redacted
+    assert str(host.directory) not in redacted
+    host.write_settings("gateway", login_backends=["hook"], hook={**hook, "recipient": False})
+    assert "did you mean hook.recipients?" in check(path).stderr
 
 
 def test_an_open_store_is_not_disturbed(tmp_path: Path) -> None:
