@@ -171,7 +171,7 @@ def main(config: str, timeout_s: str) -> None:
     """Print the verdict for the node that the file `config` configures, as JSON."""
     try:
         loaded = settings.load(settings.NodeSettings, Path(config))
-        credentials = compose.load_credentials(loaded, f"node-{loaded.node}")
+        credentials = compose.load_credentials(loaded)
         cluster_map = ClusterMaps.open(loaded.map_file, loaded.node, loaded.data_dir).current()
     except ClusterError as error:
         sys.exit(error.message)
