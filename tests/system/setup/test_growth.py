@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import imaplib
+import shutil
 import smtplib
 import ssl
 import time
@@ -102,7 +103,10 @@ def read_over_imap(admin: Administrator, host: LoopbackHost, account: str) -> by
 
 
 def test_one_host_grows_to_three(admin: Administrator, make_host: HostFactory) -> None:
-    """Every shard ends on three hosts, and the mail survives the loss of the first host."""
+    """Every shard ends on three hosts, and the mail survives the loss of the first host.
+
+    With an empty disk, that host rejoins the cluster instead of starting a second one.
+    """
     first, second, third = map(make_host, (1, 2, 3))
     admin.create(*name_hosts(1), "--shards=2")
     first.install(admin.open_bundle("mail1"))
@@ -125,6 +129,12 @@ def test_one_host_grows_to_three(admin: Administrator, make_host: HostFactory) -
     assert b"before the change, for user0" in messages
     assert b"over LMTP" in messages
     assert all(each.poll() is None for each in third.processes.values())
+
+    shutil.rmtree(first.root)
+    first.install(admin.open_bundle("mail1"))
+    wait_for_health(admin)
+    second.kill()
+    check_mail(admin)
 
 
 def test_a_fourth_host_joins_and_leaves(admin: Administrator, make_host: HostFactory) -> None:
