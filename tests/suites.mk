@@ -12,7 +12,7 @@ MAILS ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
-ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts doctor upgrade interop logins mail-clients hosts \
+ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts doctor setup upgrade interop logins mail-clients hosts \
 	migration rspamd
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
@@ -94,6 +94,10 @@ logins: $(VENV) ## log in against slapd and, if npm is installed, against oidc-p
 mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail, Roundcube and sieve-connect
 	@$(PYTEST) tests/compat/mail_clients -v -rs
 mail-programs: mail-clients
+
+.PHONY: setup
+setup: $(VENV) ## grow, shrink, renew and back up clusters from the bundles of `mailraft setup`
+	@$(PYTEST) tests/system/setup
 
 .PHONY: hosts
 hosts: $(VENV) ## follow docs/mail-server.md on Debian containers with systemd (needs root)

@@ -54,6 +54,8 @@ class Administrator:
     def _build_wheels(self, _work: Path, extras: Sequence[str], wheels: Path) -> None:
         self.builds.append(extras)
         wheels.mkdir(parents=True)
+        if "ldap" in extras:
+            (wheels / "bonsai-1-py3-none-any.whl").touch()
         with zipfile.ZipFile(wheels / "mailraft-1-py3-none-any.whl", "w") as wheel:
             wheel.writestr("mailraft/node/native/core/libcore.so", "")
 

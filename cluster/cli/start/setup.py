@@ -129,12 +129,12 @@ def setup(
 ) -> None:
     """Set up a mail server: write a bundle for each host.
 
-    The options change the description DIRECTORY/setup.toml, so each is needed only once. Install a
-    bundle on its host with `sh HOST.bundle`. Repeat both commands to add a host, to change
-    settings, to renew the cluster's certificates or to upgrade. Afterwards, the other commands
-    connect to this cluster by default.
+    The options change the description DIRECTORY/setup.toml, so each is needed only once. The first
+    run needs --host, --domain and --tls-certificate. Install a bundle on its host with `sh
+    HOST.bundle`. Repeat both commands to add a host, to change settings, to renew the cluster's
+    certificates or to upgrade. Afterwards, the other commands connect to this cluster by default.
 
-    Example: mailraft setup mail --host mail1=10.0.0.1 --domain example.org --tls-certificate m.pem
+    Example: mailraft setup mail --domain example.net --set pop3=true
 
     Example: mailraft setup mail --host mail2=10.0.0.2 --host mail3=10.0.0.3
     """

@@ -179,5 +179,8 @@ def test_renewal_and_backup(admin: Administrator, make_host: HostFactory) -> Non
     host.install(admin.open_bundle("mail1"), kinds=("backup",))
     wait_until(lambda: "archived" in (host.root / "mailraft-backup.service.log").read_text())
     wait_until(lambda: admin.run_json("backup", "list", f"--store={store}")["backups"])
+    certificate = host.locate("/etc/mailraft/certs/backup.pem")
+    admin.run_json("backup", "create", f"--store={store}-2", f"--certs={certificate}")
+    assert admin.run("account", "delete", "user0", "--yes", f"--certs={certificate}").exit_code == 1
     admin.run_json("restore", "account", "user0", "--into=copy", f"--store={store}")
     assert "before the change, for user0" in admin.run("mail", "list", "copy").stdout

@@ -21,6 +21,17 @@ from mailraft.cluster.setup.directory import SetupDirectory
 from mailraft.wire.server.access import Role
 from setup_runs import Administrator, LoopbackHost, get_address, name_hosts
 
+LDAP_SETTINGS = """
+[gateway]
+login_backends = ["ldap", "store"]
+
+[gateway.ldap]
+urls = ["ldaps://ldap.example.org"]
+base_dn = "dc=example,dc=org"
+bind_dn = "cn=mail,dc=example,dc=org"
+bind_password_file = "ldap.secret"
+"""
+
 
 @pytest.fixture
 def admin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Administrator:
@@ -130,6 +141,19 @@ def test_extra_settings_reach_the_hosts_with_their_files(admin: Administrator) -
     assert admin.read_bundle("mail1")["rspamd.secret"] == b"two"
 
 
+def test_ldap_logins_add_their_extra(admin: Administrator) -> None:
+    """The program is built again with bonsai, and the bind password travels in the bundle."""
+    admin.create(*name_hosts(1))
+    (admin.directory / "ldap.secret").write_text("secret")
+    with (admin.directory / "setup.toml").open("a") as file:
+        file.write(LDAP_SETTINGS)
+    admin.setup()
+    assert ["ldap" in extras for extras in admin.builds] == [False, True]
+    assert admin.open_bundle("mail1").manifest.packages == ("ldap-utils",)
+    assert admin.read_bundle("mail1")["ldap.secret"] == b"secret"
+    assert admin.read_settings("mail1", "gateway")["ldap"]["bind_password_file"] == "ldap.secret"
+
+
 def test_an_absolute_certificate_path_is_on_the_hosts(admin: Administrator) -> None:
     """The installer is given the paths, and the bundle contains neither file."""
     admin.create(*name_hosts(1), "--tls-certificate=/etc/letsencrypt/live/m/fullchain.pem")
@@ -205,6 +229,15 @@ def test_certificates_are_renewed_before_they_expire(admin: Administrator) -> No
     assert _list_changes(report) == [[], ["certs/node-2.key", "certs/node-2.pem"]]
     expiry = dt.date.fromisoformat(report["certificates_expire"])
     assert (expiry - dt.datetime.now(dt.UTC).date()).days > 390
+
+
+def test_each_step_of_replacing_the_ca_reaches_the_bundles(admin: Administrator) -> None:
+    """The setup distributes what `certs rotate` has changed, and reissues nothing itself."""
+    admin.create(*name_hosts(1))
+    for step, count in ("trust", 1), ("sign", 9), ("forget", 1):
+        admin.run_json("certs", "rotate", f"--authority={step}", "--dir=mail/certs")
+        report = admin.setup()
+        assert (len(_list_changes(report)[0]), report["issued_certificates"]) == (count, [])
 
 
 def test_a_second_cluster_is_never_created_by_accident(admin: Administrator) -> None:
