@@ -33,6 +33,8 @@ _PATTERNS = {
 }
 _ANY_PATTERN = re.compile("|".join(STANDARD_TERMS).replace(" ", "[ _]?"), re.IGNORECASE)
 _WORD_BOUNDARY = re.compile(r"_|(?<=[a-z])(?=[A-Z])")
+# A label in a legend, in a label set, or in the `by` clause of a query follows this text.
+_PROMETHEUS_LABEL_START = re.compile(r"(?:\{|\bby \([\w, ]*)$")
 
 # Ends a line that must contain such a word, for example because the word is stored on disk.
 EXEMPTION = "private-word: fixed"
@@ -63,6 +65,7 @@ def find_private_words(text: str, released_names: Collection[str]) -> Iterator[t
         is_name = (
             words != match[0]
             or before.endswith((".", '"', "'"))
+            or _PROMETHEUS_LABEL_START.search(before)
             or before.count("`") % 2 == 1
             or after.startswith(("=", " = ", " {"))
         )

@@ -61,7 +61,7 @@ def doctor(
 
     Example: mailraft doctor
 
-    Example: mailraft doctor --only certificates --only disks --json
+    Example: mailraft doctor --only certificates --only disks
     """
     from mailraft.cluster.doctor.checks import run_check, select_checks
     from mailraft.cluster.doctor.host import discover_host
