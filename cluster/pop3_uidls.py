@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mailraft.client import AsyncClient, MailboxRole
+from mailraft.client import AsyncClient
+from mailraft.client.calls import INBOX_ID
 from mailraft.gateway.pop3.saved_uidls import SavedUidl, save_uidls
 from mailraft.v1 import message_pb2
 from mailraft.wire import errors
@@ -13,11 +14,9 @@ from mailraft.wire import errors
 _IDS_PER_READ = 250
 
 
-def find_inbox_membership(
-    message: message_pb2.Message, inbox_id: str
-) -> message_pb2.Membership | None:
+def find_inbox_membership(message: message_pb2.Message) -> message_pb2.Membership | None:
     """Return the membership of a message in the INBOX, or None if it is not there."""
-    return next((each for each in message.memberships if each.mailbox_id == inbox_id), None)
+    return next((each for each in message.memberships if each.mailbox_id == INBOX_ID), None)
 
 
 async def assign_uidls(
@@ -34,28 +33,26 @@ async def assign_uidls(
     `replace`, a message keeps a UIDL that is already saved. Return a note for the operator if the
     store cannot hold the UIDLs, which must not keep the mail from being copied, or else "".
     """
-    if not uidls:
-        return ""
-    inbox = await client.get_mailbox(account, MailboxRole.INBOX)
-    ids, entries = list(uidls), dict[int, SavedUidl]()
+    ids, entries, uid_validity = list(uidls), dict[int, SavedUidl](), 0
     for start in range(0, len(ids), _IDS_PER_READ):
         batch, token = ids[start : start + _IDS_PER_READ], ""
         while True:
             page = await client.get_messages(account, batch, page_token=token)
             for message in page.messages:
-                if membership := find_inbox_membership(message, inbox.id):
+                if membership := find_inbox_membership(message):
                     entries[membership.uid] = uidls[message.id]
+                    uid_validity = membership.uid_validity
             if not (token := page.next_page_token):
                 break
     for uid, entry in list(entries.items()):
-        if entry.uid_validity == inbox.uid_validity and not is_same_inbox:
+        if entry.uid_validity == uid_validity and not is_same_inbox:
             # The UID of another mailbox may denote another message here. Clients would miss one of
             # two messages with the same UIDL, which is worse than retrieving one twice.
             entries[uid] = entry._replace(uid=uid)
-        if entries[uid] == SavedUidl(inbox.uid_validity, uid):
+        if entries[uid] == SavedUidl(uid_validity, uid):
             del entries[uid]
     try:
-        await save_uidls(client, account, inbox.uid_validity, entries, replace=replace)
+        await save_uidls(client, account, uid_validity, entries, replace=replace)
     except (errors.FeatureNotEnabledError, errors.LimitReachedError) as error:
         return (
             f"POP3 clients will retrieve their mail again, because UIDLs cannot be saved: {error}"

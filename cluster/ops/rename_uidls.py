@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from mailraft.client import AsyncClient
-from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.pop3_uidls import assign_uidls, find_inbox_membership
 from mailraft.gateway.pop3.saved_uidls import SavedUidl, read_uidls
 from mailraft.v1 import message_pb2
@@ -24,7 +23,7 @@ class UidlCopy:
 
     def record(self, original: message_pb2.Message) -> None:
         """Record a message of the old account that has been copied or has changed."""
-        if membership := find_inbox_membership(original, INBOX_ID):
+        if membership := find_inbox_membership(original):
             self._pending[original.id] = SavedUidl(membership.uid_validity, membership.uid)
 
     async def save(self, client: AsyncClient, copy_ids: Mapping[str, str]) -> None:

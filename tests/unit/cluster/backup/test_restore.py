@@ -275,8 +275,8 @@ class InterruptingClient:
     effect.
     """
 
-    def __init__(self, client: AsyncClient, rng: random.Random) -> None:
-        self._client, self._rng, self._calls_left = client, rng, rng.randrange(1, 14)
+    def __init__(self, client: AsyncClient, rng: random.Random, calls_max: int) -> None:
+        self._client, self._rng, self._calls_left = client, rng, rng.randint(1, calls_max)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         call = getattr(self._client, name)
@@ -318,11 +318,17 @@ def fill(shard: BackedUpShard, accounts: list[str]) -> NumbersByMailbox:
 
 
 async def restore_until_done(
-    target: RestoreTarget, rng: random.Random, restore: Callable[[RestoreTarget], Awaitable[object]]
+    target: RestoreTarget,
+    rng: random.Random,
+    restore: Callable[[RestoreTarget], Awaitable[object]],
+    calls_max: int = 13,
 ) -> AsyncIterator[int]:
-    """Repeat a restore with random interruptions until it completes, yielding after each one."""
+    """Repeat a restore with random interruptions until it completes, yielding after each one.
+
+    `calls_max` must exceed the number of calls of a run that finds everything restored.
+    """
     for number in range(100):
-        interrupting = InterruptingClient(target.client, rng)
+        interrupting = InterruptingClient(target.client, rng, calls_max)
         try:
             await restore(RestoreTarget(interrupting, target.nodes))  # type: ignore[arg-type]
         except InjectedFailure:
@@ -354,7 +360,7 @@ async def test_an_interrupted_restore_resumes(
         await restore_cluster(store, CLUSTER, destination)
 
     breaks = 0
-    async for _ in restore_until_done(target, rng, restore_all):
+    async for _ in restore_until_done(target, rng, restore_all, calls_max=19):
         breaks += 1
         account = rng.choice(await list_existing(client, accounts) or [""])
         if account:
