@@ -52,7 +52,7 @@ def doctor(
     ] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Check this host from its settings to a test delivery, and say how to fix each failure.
+    """Check this host, and say how to fix each failure.
 
     The checks are settings, certificates, clock, disks, units, ports, cluster, processes, services,
     postfix and delivery. The last one sends a message through Postfix to a temporary account, reads
@@ -61,7 +61,7 @@ def doctor(
 
     Example: mailraft doctor
 
-    Example: mailraft doctor --only certificates --only disks --json
+    Example: mailraft doctor --only certificates --only disks
     """
     from mailraft.cluster.doctor.checks import run_check, select_checks
     from mailraft.cluster.doctor.host import discover_host
