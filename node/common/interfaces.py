@@ -139,6 +139,17 @@ class CompactLog:
 
 
 @dataclass(frozen=True, slots=True)
+class DiscardLog:
+    """A write that removes a witness's log up to `base`, including the message bodies.
+
+    `base` is a committed entry. If it lies beyond the end of the log, the log continues after it.
+    """
+
+    group: GroupId
+    base: LogBase
+
+
+@dataclass(frozen=True, slots=True)
 class InstallSnapshot:
     """A write that makes a completely received snapshot generation the replica's live state.
 
@@ -176,7 +187,15 @@ class ReplaceReplicaId:
     base: LogBase
 
 
-LogWrite = AppendEntries | TruncateLog | SaveHardState | CompactLog | InstallSnapshot | EndRejoin
+LogWrite = (
+    AppendEntries
+    | TruncateLog
+    | SaveHardState
+    | CompactLog
+    | DiscardLog
+    | InstallSnapshot
+    | EndRejoin
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ See docs/consensus.md.
 - transfer.py: leadership transfer that loses no request.
 - membership.py: configuration changes, such as adding, promoting and removing a learner.
 - rejoin.py: a voter that may have lost its disk, and the proof that it can safely vote again.
+- witness.py: a replica that votes and stores the log, but applies nothing.
 - forcing.py: forcing a new single-voter configuration after a majority is permanently lost.
 - heartbeat.py: one heartbeat per peer for all groups.
 - frames.py: queueing and batching of outgoing envelopes.

@@ -45,7 +45,7 @@ class ApplyQueue:
     def is_batching(self) -> bool:
         """Whether committed entries may be deferred, because nothing is waiting for them."""
         raft = self._raft
-        return (
+        return raft.is_witness or (
             raft.role == FOLLOWER
             and raft.term == self._term
             and environment.now >= self._prompt_until_s

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 # Sizes are tracked per run of consecutive entries. A run ends once it reaches either limit.
 RUN_ENTRIES = 64
 RUN_BYTES = 64 * 1024
+# Only the log of a witness can need more runs, during a long outage. Its last run then grows.
+RUNS_MAX = 8_192
 # Compaction is skipped if it would free less than 1/STEP of a limit, which is not worth a write.
 STEP = 8
 
@@ -48,9 +50,9 @@ class LogSizes:
         self._runs: deque[_EntryRun] = deque()
         self.size_bytes = size_bytes
         count = last_index - base_index
-        first = base_index
+        first, run_entries = base_index, max(RUN_ENTRIES, count // RUNS_MAX + 1)
         while first < last_index:
-            last = min(first + RUN_ENTRIES, last_index)
+            last = min(first + run_entries, last_index)
             share = size_bytes * (last - base_index) // count - (
                 size_bytes * (first - base_index) // count
             )
@@ -60,7 +62,8 @@ class LogSizes:
     def add(self, index: int, size_bytes: int) -> None:
         self.size_bytes += size_bytes
         run = self._runs[-1] if self._runs else None
-        if run is None or run.entries >= RUN_ENTRIES or run.size_bytes >= RUN_BYTES:
+        is_complete = run is None or run.entries >= RUN_ENTRIES or run.size_bytes >= RUN_BYTES
+        if run is None or (is_complete and len(self._runs) < RUNS_MAX):
             self._runs.append(_EntryRun(index, 1, size_bytes))
         else:
             run.last_index, run.entries = index, run.entries + 1

@@ -98,7 +98,9 @@ class Election:
         promised_s = self._promise.until_s() + _PROMISE_SPREAD_S - environment.now
         low_s = max(self._settings.leader_lost_min_s, promised_s)
         high_s = max(self._settings.leader_lost_max_s, low_s)
-        return low_s + (high_s - low_s) * environment.random()
+        # A witness lets the full voters campaign first.
+        delay_s = self._settings.leader_lost_max_s if self._raft.is_witness else 0.0
+        return delay_s + low_s + (high_s - low_s) * environment.random()
 
     # ---- campaigning -----------------------------------------------------------------------------
 
@@ -234,8 +236,20 @@ class Election:
                 # Delay this replica's own campaign, which would take votes from the requester.
                 remaining_s = self.deadline_s() - environment.now
                 self.schedule_in(max(remaining_s, self._settings.leader_lost_max_s))
+        elif self._raft.is_witness and self._raft.role == FOLLOWER:
+            self._campaign_if_needed(request)
         reply = raft_pb2.VoteReply(granted=granted, pre_vote=True)
         self._raft.send(sender.id, vote_reply=reply)
+
+    def _campaign_if_needed(self, rejected: raft_pb2.RequestVote) -> None:
+        """End a witness's extra wait if a candidate lacks entries that the witness can supply.
+
+        The campaign still waits until the leader counts as failed here too.
+        """
+        if (rejected.last_log_term, rejected.last_log_index) >= self._raft.journal.end:
+            return
+        failed_s = self.leader_heard_s() + self._settings.election_timeout_min_s
+        self.schedule_in(failed_s - environment.now if self._leader_is_alive() else _IMMEDIATELY)
 
     def _prefers_another(self, sender: RaftNode, request: raft_pb2.RequestVote) -> bool:
         """Return whether a pre-vote is withheld in favour of another candidate with an equal log.

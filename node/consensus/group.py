@@ -15,6 +15,7 @@ component owns its state and receives the components that it depends on:
 - transfers: leadership transfer.
 - membership: configuration changes.
 - rejoin: recovery of a voter that may have lost its disk.
+- witness: discarding the log and giving up leadership, if this replica is a witness.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ from mailraft.node.consensus.replication import AppendReceiver, ProgressTracker
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.consensus.snapshots import Snapshots
 from mailraft.node.consensus.transfer import LeadershipTransfer
+from mailraft.node.consensus.witness import Witness
 
 # The sender of these requests may be a member of a configuration that has not arrived here yet
 # (thesis section 4.1). Replies count only if they come from known members.
@@ -106,6 +108,9 @@ class RaftGroup:
         self.transfers = LeadershipTransfer(self.raft, self.followers, self.lease)
         self.membership = Membership(self.raft, self.followers, self.lease)
         self.rejoin = Rejoin(self.raft, self.appends, self.followers)
+        self.witness = (
+            Witness(self.raft, self.followers, self.transfers) if self.raft.is_witness else None
+        )
         # The outcomes of events, kept until the host collects them.
         self.outcomes: list[Outcome] = []
         self.snapshot_results: list[SnapshotResult] = []
@@ -136,6 +141,9 @@ class RaftGroup:
                 self.transfers.begin(event.target)
 
     def _propose(self, event: Propose) -> None:
+        if self.witness is not None:
+            self.outcomes.append(ProposalRejected(event.token, self.id, 0))
+            return
         if self.transfers.defer(event):
             return
         if self.raft.role != LEADER:
@@ -250,9 +258,12 @@ class RaftGroup:
         self.election.send_votes()
         self.followers.on_become_leader()
         self.membership.leave_if_removed()
+        if self.witness is not None:
+            self.witness.advance()
         self.transfers.advance()
         self.reads.advance()
-        self.snapshots.compact_if_needed(self.applying.applied_index)
+        if self.witness is None:
+            self.snapshots.compact_if_needed(self.applying.applied_index)
         self.rejoin.advance()
         if self.membership.changed:
             self.connect_members()
@@ -275,7 +286,9 @@ class RaftGroup:
         In that case the group needs no step until a peer responds.
         """
         if self.raft.role == LEADER:
-            return self.raft.quorum_index() <= self.raft.commit_index
+            # The leader's own flush can also raise the replicated index.
+            is_known = not self.raft.witnesses or not self.followers.has_replicated_more()
+            return is_known and self.raft.quorum_index() <= self.raft.commit_index
         return self.raft.leader_node is not None and not self.journal.rejoining
 
     def next_step_s(self) -> float:
@@ -285,7 +298,8 @@ class RaftGroup:
         if self.journal.rejoining:
             return self.rejoin.next_query_s
         if self.raft.role != LEADER:
-            return min(self.election.deadline_s(), self.applying.deadline_s())
+            log_s = self.witness.discard_deadline_s() if self.witness else self.applying.deadline_s()
+            return min(self.election.deadline_s(), log_s)
         return (
             self.followers.step_down_deadline_s()
             if self.followers.all_caught_up()

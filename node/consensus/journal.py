@@ -15,6 +15,7 @@ from mailraft.node.common.interfaces import (
     AppendEntries,
     CompactLog,
     Configuration,
+    DiscardLog,
     EndRejoin,
     Entry,
     EntryKind,
@@ -28,6 +29,7 @@ from mailraft.node.common.interfaces import (
     SaveHardState,
     StoredLog,
     TruncateLog,
+    is_witness,
 )
 from mailraft.node.consensus.compaction import LogSizes
 from mailraft.node.engine.records import decode_configuration_entry
@@ -35,6 +37,8 @@ from mailraft.node.engine.records import decode_configuration_entry
 # This many bytes of the newest entries are cached in memory, for applying them and for followers
 # that keep up.
 TAIL_BYTES_MAX = 4 * 1024 * 1024
+# A witness applies nothing and rarely leads, so it reads little more than the terms of entries.
+WITNESS_TAIL_BYTES_MAX = 64 * 1024
 
 # pysyncobj's view of an entry is (command, index, term). The index stands in for the command.
 EntryStub = tuple[int, int, int]
@@ -64,6 +68,7 @@ class Journal:
         self._start_commit = max(stored.applied_index, stored.base.index)
         self._tail: OrderedDict[int, Entry] = OrderedDict()
         self._tail_bytes = 0
+        self._is_witness = is_witness(stored.replica)
         self.sizes = LogSizes(stored.base.index, stored.last_index, stored.log_bytes)
         # The configurations in the log, starting with the one at the base.
         self._configurations = [(stored.base.index, stored.base.configuration)]
@@ -163,7 +168,8 @@ class Journal:
         """
         self._finish_append()
         writes, self._writes = tuple(self._writes), []
-        while self._tail_bytes > TAIL_BYTES_MAX:
+        bytes_max = WITNESS_TAIL_BYTES_MAX if self._is_witness else TAIL_BYTES_MAX
+        while self._tail_bytes > bytes_max:
             _, entry = self._tail.popitem(last=False)
             self._tail_bytes -= entry.size_bytes
         return writes
@@ -180,6 +186,19 @@ class Journal:
         """Move the start of the log up to `base`, an entry that has been applied."""
         self._finish_append()
         self._writes.append(CompactLog(self._group, base))
+        self._move_base(base)
+
+    def discard(self, index: int) -> None:
+        """Remove a witness's entries and their bodies up to `index`, which is committed."""
+        term = self.term(index)
+        if term is None:
+            raise AssertionError(f"cannot discard the log up to {index}: the entry is missing")
+        base = LogBase(index, term, self.configuration_at(index))
+        self._finish_append()
+        self._writes.append(DiscardLog(self._group, base))
+        self._move_base(base)
+
+    def _move_base(self, base: LogBase) -> None:
         above = [
             indexed_configuration
             for indexed_configuration in self._configurations
@@ -201,6 +220,15 @@ class Journal:
         """Discard the log and restart it, empty, after a snapshot."""
         self._finish_append()
         self._writes.append(InstallSnapshot(self._group, generation, base, digest))
+        self._restart_after(base)
+
+    def skip_to(self, base: LogBase) -> None:
+        """Discard a witness's whole log and restart it, empty, after a committed entry."""
+        self._finish_append()
+        self._writes += TruncateLog(self._group, base.index + 1), DiscardLog(self._group, base)
+        self._restart_after(base)
+
+    def _restart_after(self, base: LogBase) -> None:
         self._base_index, self._base_term = base.index, base.term
         self._last = (base.index, base.index, base.term)
         self._configurations = [(base.index, base.configuration)]

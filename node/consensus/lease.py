@@ -45,7 +45,7 @@ class LeaderLease:
     def read_index(self, now: float) -> int:
         """Return an index that covers everything committed by `now`, or 0 without a lease."""
         raft = self._raft
-        if raft.role != LEADER:
+        if raft.role != LEADER or raft.is_witness:
             return 0
         if self._given_up == self._get_id():
             return 0

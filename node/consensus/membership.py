@@ -13,7 +13,7 @@ replica that is created outside the group has an empty configuration and never c
 from __future__ import annotations
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.common.interfaces import Configuration, EntryKind
+from mailraft.node.common.interfaces import Configuration, EntryKind, is_witness
 from mailraft.node.consensus.journal import EntryDraft
 from mailraft.node.consensus.lease import LeaderLease
 from mailraft.node.consensus.messages import ChangeConfiguration
@@ -23,6 +23,8 @@ from mailraft.node.consensus.replication import ProgressTracker
 CONFIGURATION_FORMAT = 1
 # A learner can be promoted if it lags by at most this many entries, which take a moment to send.
 PROMOTION_LAG_ENTRIES = 64
+# A witness forgets what the full voters have, so that many copies of an old entry remain.
+FULL_VOTERS_MIN = 2
 
 
 class Membership:
@@ -55,6 +57,8 @@ class Membership:
         current = raft.configuration
         if raft.role != LEADER:
             return "this replica is not the leader"
+        if raft.is_witness:
+            return "this replica is a witness, which leads only until a full replica can"
         if change.expected_version != current.version:
             return f"the configuration has version {current.version}, not {change.expected_version}"
         if journal.configuration_index > raft.commit_index:
@@ -63,7 +67,29 @@ class Membership:
             # Otherwise a change by an earlier leader could still be committed (2015 erratum to the
             # thesis).
             return "the leader has not committed an entry in its term yet"
-        return validate_change(current, change) or self._promotion_obstacle(change)
+        return (
+            validate_change(current, change)
+            or self._promotion_obstacle(change)
+            or self._removal_obstacle(change)
+        )
+
+    def _removal_obstacle(self, change: ChangeConfiguration) -> str:
+        """Return the reason why a voter cannot leave a group with a witness yet, or "" if it can.
+
+        A witness may lack entries from before the current configuration, and a voter that was
+        promoted may still lack them too. The voter that leaves could hold their second copy.
+        """
+        raft, voters = self._raft, self._raft.configuration.voters
+        if set(voters) <= set(change.voters) or not any(map(is_witness, voters)):
+            return ""
+        current = sum(
+            raft.get_durable_index(voter) >= raft.journal.configuration_index
+            for voter in change.voters
+            if not is_witness(voter)
+        )
+        if current < FULL_VOTERS_MIN:
+            return f"fewer than {FULL_VOTERS_MIN} of the remaining full voters have caught up"
+        return ""
 
     def _promotion_obstacle(self, change: ChangeConfiguration) -> str:
         """Return the reason why a learner in the change cannot be promoted yet, or "" if all can.
@@ -136,6 +162,11 @@ def validate_change(current: Configuration, change: ChangeConfiguration) -> str:
         return "a replica cannot be both a voter and a learner"
     if len(voters ^ set(current.voters)) > 1:
         return "only one voter can be added or removed at a time"
+    witnesses = sum(map(is_witness, voters))
+    if witnesses and len(voters) - witnesses < FULL_VOTERS_MIN:
+        return f"a group with a witness needs at least {FULL_VOTERS_MIN} full voters"
+    if 2 * witnesses > len(voters):
+        return "the witnesses must not be a majority of the voters"
     if voters == set(current.voters) and learners == set(current.learners):
         return "the new configuration is the same as the current one"
     return ""

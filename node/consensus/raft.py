@@ -21,7 +21,7 @@ from pysyncobj.node import Node as PysyncobjNode  # noqa: TID251
 from pysyncobj.transport import Transport  # noqa: TID251
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.common.interfaces import Configuration, Entry, GroupId, ReplicaId
+from mailraft.node.common.interfaces import Configuration, Entry, GroupId, ReplicaId, is_witness
 from mailraft.node.consensus.journal import EntryDraft, Journal
 from mailraft.node.consensus.settings import RaftSettings
 
@@ -196,6 +196,9 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         self.rejoining_followers: set[RaftNode] = set()
         # Whether this node's disk is hung, and whether the node is shutting down.
         self.disk_hung = self.shutting_down = False
+        self.is_witness = is_witness(replica)
+        # On a witness: the highest index that a leader has found on every full voter.
+        self.replicated_index = 0
         self._accepted = False
         super().__init__(
             RaftNode(replica),
@@ -240,6 +243,7 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         # every process iterates over them in the same order.
         self.voters = tuple(sorted(self.other_nodes))
         self.peers = tuple(sorted(self.other_nodes | learners))
+        self.witnesses = frozenset(node for node in self.peers if is_witness(node))
 
     def mark_connected(self, node: RaftNode) -> None:
         """Record that messages can be sent to a peer."""
@@ -312,9 +316,11 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
         A vote counts only when it is durable on both the candidate and the voter. An election
         therefore takes several flushes, and the timeout must be longer than that (Raft section
-        5.6).
+        5.6). A witness waits until the timeouts of all full voters have expired.
         """
         timeout: float = super()._SyncObj__generateRaftTimeout()
+        if self.is_witness:
+            timeout += self.settings.election_timeout_max_s - self.settings.election_timeout_min_s
         return timeout + FLUSHES_PER_ELECTION * max(0.0, environment.flush_s - NORMAL_FLUSH_S)
 
     # ---- messages --------------------------------------------------------------------------------
@@ -411,22 +417,28 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def tick(self) -> None:
         """Run one pysyncobj tick, which may campaign, commit, step down or release entries."""
-        self._commit_before_tick = self.commit_index
+        self._commit_before_tick, self._led_before_tick = self.commit_index, self.role == LEADER
+        if self.is_witness and self._led_before_tick:
+            # pysyncobj would read the term of every uncommitted entry in each tick, and after a
+            # restart that is a witness's whole log. The commit index is recomputed within the tick.
+            self.commit_index = self.journal.last_index
         self.doTick(0.0)
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         """Correct the commit index between pysyncobj's commit rule and its apply loop.
 
         pysyncobj counts the leader's own log before it is durable. This method recomputes the
-        commit index from durable copies only.
+        commit index from durable copies only, even if the leader has stepped down in this tick.
         """
-        if self.role == LEADER:
+        if self.role == LEADER or self._led_before_tick:
             index = self.quorum_index()
             if index > self._commit_before_tick and self.journal.term(index) == self.term:
                 # Only an entry of the current term is committed directly (Raft section 5.4.2).
                 self.commit_index = index
             else:
                 self.commit_index = self._commit_before_tick
+        if self.is_witness:
+            return False  # A witness releases no entries to be applied.
         more: bool = super()._SyncObj__applyLogEntries()
         return more
 
@@ -443,6 +455,21 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             return 0  # A group without voters never commits anything.
         indexes.sort()
         return indexes[(len(indexes) - 1) // 2]
+
+    def compute_replicated_index(self) -> int:
+        """Return the highest committed index that this leader knows to be on every full voter."""
+        indexes = [self.get_durable_index(voter) for voter in self.list_full_voters()]
+        return min(self.commit_index, *indexes)
+
+    def list_full_voters(self) -> list[ReplicaId]:
+        return [voter for voter in self.configuration.voters if not is_witness(voter)]
+
+    def get_durable_index(self, member: ReplicaId) -> int:
+        """Return the index up to which this leader may count on a member's copy of the log."""
+        if member == self.replica:
+            return self.journal.durable_index
+        node = RaftNode(member)
+        return 0 if node in self.rejoining_followers else self.match_index[node]
 
     def _SyncObj__doApplyCommand(self, index: int) -> int:  # noqa: N802
         """Return the entry's index instead of applying the entry.

@@ -85,7 +85,9 @@ class ReadIndexTracker:
 
     def request_index(self, token: Token) -> None:
         """Request a read index. The index, or a rejection, is later added to `outcomes`."""
-        if self._raft.role == LEADER:
+        if self._raft.is_witness:
+            self._reject(token)
+        elif self._raft.role == LEADER:
             self._readers.append(_WaitingReader(self._raft.replica, token))
         elif self._raft.leader:
             self._request += 1

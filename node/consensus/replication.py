@@ -16,11 +16,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from mailraft.internal.v1 import raft_pb2
-from mailraft.node.common.interfaces import Entry, get_node_number
+from mailraft.node.common.interfaces import Entry, LogBase, get_node_number
 from mailraft.node.consensus.applying import ApplyQueue
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.messages import entries_from_wire, entry_to_wire
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
+from mailraft.node.engine.records import decode_configuration, encode_configuration
 
 
 class ConsensusError(Exception):
@@ -55,6 +56,12 @@ class AppendReceiver:
                 raise ConsensusError(
                     f"the append has a gap: expected entry {expected}, got {entry.index}"
                 )
+        if raft.is_witness and not self._prepare_witness_log(message):
+            # A rejection would be retried at once. Without a reply, the leader retries later.
+            raft.receive_entries(
+                sender, term, previous=(previous, previous_term), entries=(), commit_index=0
+            )
+            return
         proven = max(previous + len(entries), journal.base_index)
         if previous < journal.base_index:
             # Entries below the base are committed, so they match (leader completeness, Raft section
@@ -78,6 +85,26 @@ class AppendReceiver:
             # Committed entries never conflict, so the leader can resume just after the commit
             # index.
             self._send_reply(sender, raft_pb2.AppendReply(retry_index=raft.commit_index + 1))
+
+    def _prepare_witness_log(self, message: raft_pb2.AppendEntries) -> bool:
+        """Restart a witness's log if the leader skips entries that it lacks, as a snapshot would.
+
+        Returns False if the witness must wait for the full voters to catch up first.
+        """
+        raft, journal, index = self._raft, self._raft.journal, message.prev_log_index
+        raft.replicated_index = max(raft.replicated_index, message.replicated_index)
+        if not message.HasField("base_configuration") or index <= raft.commit_index:
+            return True
+        if journal.term(index) == message.prev_log_term:
+            return True  # The entries up to `index` may be the second copy, so they are kept.
+        if journal.rejoining and index > message.replicated_index:
+            # The lost disk may have held the second copy of the skipped entries, so the witness
+            # must not appear to be rebuilt yet.
+            return False
+        configuration = decode_configuration(message.base_configuration)
+        journal.skip_to(LogBase(index, message.prev_log_term, configuration))
+        raft.commit_index = index
+        return True
 
     def _skip_existing_entries(
         self, previous: int, entries: list[Entry]
@@ -110,6 +137,7 @@ class AppendReceiver:
     def _send_reply(self, leader: RaftNode, reply: raft_pb2.AppendReply) -> None:
         reply.commit_index = self._raft.commit_index
         reply.amnesic = self._raft.journal.rejoining
+        reply.replicated_index = self._raft.replicated_index
         reply.batching = self._applying.is_batching
         self._raft.send(leader.id, append_reply=reply)
 
@@ -125,6 +153,7 @@ class Progress:
     in_flight_bytes: int = 0
     commit_sent: int = 0
     commit_known: int = 0
+    replicated_known: int = 0  # The replicated index that a witness has confirmed.
     # The time at which the commit index is sent if no entry has carried it by then.
     commit_deadline_s: float | None = None
     is_batching: bool = False  # The follower applies in batches, so the commit index can wait.
@@ -223,6 +252,9 @@ class ProgressTracker:
             progress.awaits_snapshot = (
                 progress.last_prev_index == base and reply.retry_index <= base
             )
+            if progress.awaits_snapshot and (raft.is_witness or sender in raft.witnesses):
+                # A witness neither sends nor receives snapshots, so probe again after a pause.
+                progress.awaits_snapshot, progress.waiting_since = False, environment.now
             first = self._find_first_unproven_index(sender)
             raft.next_index[sender] = max(first, min(reply.retry_index, before))
             raft.append_pending = True
@@ -246,6 +278,7 @@ class ProgressTracker:
         raft.next_index[sender] = max(before, reply.match_index + 1)
         progress.on_acknowledged(reply.match_index)
         progress.commit_known = max(progress.commit_known, reply.commit_index)
+        progress.replicated_known = reply.replicated_index
         self._record_batching(progress, reply)
         raft.append_pending = True
 
@@ -285,6 +318,18 @@ class ProgressTracker:
             matches[node] == last and self.progress(node).commit_known == commit
             for node in raft.peers
             if node in connected
+        ) and not (raft.witnesses and self.has_replicated_more())
+
+    def has_replicated_more(self) -> bool:
+        """Return whether a connected witness has not confirmed the current replicated index."""
+        raft = self._raft
+        return any(map(self._lacks_replicated_index, raft.witnesses & raft.connected_nodes))
+
+    def _lacks_replicated_index(self, node: RaftNode) -> bool:
+        raft = self._raft
+        return (
+            node in raft.witnesses
+            and self.progress(node).replicated_known < raft.compute_replicated_index()
         )
 
     # ---- follower liveness -----------------------------------------------------------------------
@@ -324,16 +369,17 @@ class ProgressTracker:
     def transfer_targets(self) -> list[RaftNode]:
         """Return the voters to which leadership can be transferred.
 
-        A target must be connected, must not be rejoining, and must have free disk space. A node
-        that is shutting down accepts a target with a full disk if there is no other.
+        A target must be a full replica, must be connected, must not be rejoining, and must have
+        free disk space. A witness, or a node that is shutting down, accepts a target with a full
+        disk if there is no other.
         """
         raft = self._raft
-        eligible = raft.connected_nodes - raft.rejoining_followers
+        eligible = raft.connected_nodes - raft.rejoining_followers - raft.witnesses
         candidates = [node for node in raft.voters if node in eligible]
         with_free_space = [
             node for node in candidates if get_node_number(int(node.id)) not in self._peers.full
         ]
-        return with_free_space or (candidates if raft.shutting_down else [])
+        return with_free_space or (candidates if raft.shutting_down or raft.is_witness else [])
 
     def find_most_up_to_date(self, nodes: Sequence[RaftNode]) -> RaftNode:
         """Return the follower among `nodes` that has the highest match index."""
@@ -366,6 +412,8 @@ class ProgressTracker:
                 next_index[node] = self._find_first_unproven_index(node)
             elif progress.probing:
                 return
+        if progress.probing and node in self._raft.witnesses:
+            next_index[node] = max(next_index[node], self._find_witness_base() + 1)
         last, window_bytes = journal.last_index, self._settings.send_window_bytes
         while next_index[node] <= last and progress.in_flight_bytes < window_bytes:
             entries = journal.entries(next_index[node], last, self._settings.message_bytes)
@@ -374,9 +422,15 @@ class ProgressTracker:
             if progress.probing:
                 return
         if (
-            progress.probing or self._should_send_commit(progress)
+            progress.probing or self._should_send_commit(node, progress)
         ) and progress.waiting_since is None:
             self._send_append(node, progress, [])
+
+    def _find_witness_base(self) -> int:
+        """Return the index up to which a witness is sent no entries, because it would discard them
+        or because they have been compacted.
+        """
+        return max(self._raft.journal.base_index, self._raft.compute_replicated_index())
 
     def _send_append(self, node: RaftNode, progress: Progress, entries: Sequence[Entry]) -> None:
         raft = self._raft
@@ -389,6 +443,11 @@ class ProgressTracker:
         append = raft.send(node.id).append_entries
         append.prev_log_index, append.prev_log_term = previous, previous_term
         append.commit_index = raft.commit_index
+        if node in raft.witnesses:
+            append.replicated_index = raft.compute_replicated_index()
+            if progress.probing and previous <= self._find_witness_base():
+                configuration = raft.journal.configuration_at(previous)
+                append.base_configuration.CopyFrom(encode_configuration(configuration))
         for entry in entries:
             entry_to_wire(entry, append.entries.add())
         last = entries[-1].index if entries else previous
@@ -398,9 +457,13 @@ class ProgressTracker:
 
     # ---- sending only the commit index -----------------------------------------------------------
 
-    def _should_send_commit(self, progress: Progress) -> bool:
-        """Return whether to send the commit index now, because no entry has carried it in time."""
-        if min(progress.commit_sent, progress.commit_known) >= self._raft.commit_index:
+    def _should_send_commit(self, node: RaftNode, progress: Progress) -> bool:
+        """Return whether to send the commit index now, because no entry has carried it in time.
+
+        The same applies to the replicated index, so that a witness empties its log in an idle group.
+        """
+        knows_commit = min(progress.commit_sent, progress.commit_known) >= self._raft.commit_index
+        if knows_commit and not self._lacks_replicated_index(node):
             progress.commit_deadline_s = None
         elif progress.commit_deadline_s is None:
             settings = self._settings

@@ -48,6 +48,8 @@ class RaftSettings:
     # If a write is not durable after this time, the disk counts as hung and the node gives up
     # leadership.
     disk_hung_s: float = 1.0
+    # A witness discards entries at most this often, because each range deletion slows the store.
+    witness_discard_s: float = 1.0
 
     # The limit on unacknowledged bytes per group and follower, and the size limit of one message.
     send_window_bytes: int = 4 * 1024 * 1024

@@ -87,6 +87,8 @@ class Snapshots:
         whole snapshot and is kept, because its later entries may have been acknowledged.
         """
         raft, base = self._raft, arrived.base
+        if raft.is_witness:
+            return False  # A witness has no state, and `AppendReceiver` restarts its log instead.
         if arrived.generation <= raft.journal.reserved_generation:
             # The snapshot was started for an earlier incarnation, and proves nothing about this
             # one.

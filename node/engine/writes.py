@@ -21,6 +21,7 @@ from mailraft.node.common.interfaces import (
     Delete,
     DeleteBody,
     DeleteRange,
+    DiscardLog,
     Effect,
     EffectRows,
     EndRejoin,
@@ -30,6 +31,7 @@ from mailraft.node.common.interfaces import (
     SaveHardState,
     TruncateLog,
     Write,
+    is_witness,
 )
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, WriteBatchBuilder
@@ -68,6 +70,8 @@ def execute_write(
         case CompactLog():
             failpoints.hit("compaction.before")
             _compact(backend, batch, state, write)
+        case DiscardLog():
+            _discard_witness_log(batch, state, write)
         case InstallSnapshot():
             failpoints.hit("snapshot.before_flip")
             _install(state, write, generations.read_applied(write.group, write.generation))
@@ -204,6 +208,27 @@ def _compact(
     )
     put_group(batch, state)
     _drop_dead_bodies(backend, batch, state)
+
+
+def _discard_witness_log(batch: WriteBatchBuilder, state: GroupState, write: DiscardLog) -> None:
+    """Advance the base of a witness's log, and delete the entries and bodies up to it."""
+    group, generation, base = state.group, state.metadata.generation, write.base
+    first, end = state.metadata.base.index + 1, base.index + 1
+    if not is_witness(state.metadata.replica):
+        raise _invalid_write_error(state, "only a witness can discard entries with their bodies")
+    if end < first:
+        raise _invalid_write_error(
+            state, f"cannot discard up to {base.index}: the log starts at {first}"
+        )
+    state.metadata = replace(state.metadata, base=base)
+    state.last_index = max(state.last_index, base.index)
+    # No applied position is stored, so that of the base is also assumed after a restart.
+    state.applied = AppliedPosition(base.index, base.term, state.applied.digest)
+    batch.delete_range(keys.LOG, keys.log_entry(group, first), keys.log_entry(group, end))
+    batch.delete_range(
+        keys.BODY, keys.body(group, generation, first), keys.body(group, generation, end)
+    )
+    put_group(batch, state)
 
 
 def _install(state: GroupState, write: InstallSnapshot, stored: AppliedPosition | None) -> None:

@@ -20,7 +20,7 @@ from mailraft.node.engine.errors import (
     StoreClosedError,
 )
 from mailraft.node.engine.generations import Generations
-from mailraft.node.engine.records import StoreIdentity
+from mailraft.node.engine.records import ReplicaMetadata, StoreIdentity
 from mailraft.node.engine.store import Store
 
 CAPACITY_BYTES = 1 << 40
@@ -82,6 +82,10 @@ class SimDisk(Store):
         row = durable[keys.LOG].values.get(keys.log_entry(group, index))
         return row is not None and records.parse_entry(group, index, row).term == term
 
+    def get_durable_metadata(self, group: int) -> ReplicaMetadata:
+        """Return the metadata of a replica as a power failure now would leave it."""
+        return records.decode_group(self._memory.durable[keys.META].values[keys.group_record(group)])
+
     def term(self, group: int, index: int) -> int | None:
         """Return the term of a log entry, or of the log's base entry."""
         base = self._state(group).metadata.base
@@ -100,6 +104,22 @@ class SimDisk(Store):
     def fail_with(self, error: DiskError | None) -> None:
         """Make every write and flush raise `error` until the next `crash`."""
         self._memory.failure = error
+
+
+class EmptyDisk(SimDisk):
+    """An empty disk that replaces a lost one.
+
+    The commit check still counts entries on the lost disk as durable, because they were when they
+    were committed. The other checks then show whether losing them does any harm.
+    """
+
+    def __init__(self, lost: SimDisk, *, node: int) -> None:
+        super().__init__(node=node)
+        self._lost = lost
+
+    def holds_durably(self, group: int, index: int, term: int) -> bool:
+        held = super().holds_durably(group, index, term)
+        return held or self._lost.holds_durably(group, index, term)
 
 
 class MemoryWatermark:

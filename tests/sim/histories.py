@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from tests.sim.clients import Operation, SimClients
 from tests.sim.faults import Fault, FaultInjector, draw_faults
 from tests.sim.properties import check_all
+from tests.sim.witnesses import WitnessOperator
 from tests.sim.world import Network, World
 
+from mailraft.node.common.interfaces import is_witness
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.settings import RaftSettings
 
@@ -48,6 +50,7 @@ class HistoryPlan:
     apply_s: tuple[float, float] | None
     fault_time_s: float = FAULT_TIME_S
     clock_rates: tuple[float, ...] = ()
+    witnesses: int = 0  # How many of the nodes are witnesses at first.
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,7 @@ class History:
     plan: HistoryPlan
     world: World
     operations: list[Operation]
+    operator: WitnessOperator | None = None
 
     @property
     def acknowledged(self) -> list[Operation]:
@@ -92,6 +96,17 @@ def draw_plan(seed: int) -> HistoryPlan:
     )
 
 
+def draw_witness_plan(seed: int) -> HistoryPlan:
+    """Derive a history with witnesses from a seed. Its operator makes the membership changes."""
+    draw = Random(f"witnesses {seed}")
+    nodes, witnesses = draw.choice((*((3, 1),) * 6, (5, 1), (5, 2)))
+    faults = draw_faults(draw, nodes + 1, CALM_S, FAULT_TIME_S)
+    # With all faults, few of the operator's jobs would finish in time.
+    share = draw.choice((0.3, 0.6, 1.0))
+    kept = (fault for fault in faults if fault.kind != "membership" and draw.random() < share)
+    return replace(draw_plan(seed), nodes=nodes, spares=1, witnesses=witnesses, faults=tuple(kept))
+
+
 def run_history(
     seed: int,
     *,
@@ -109,6 +124,7 @@ def run_history(
         seed,
         nodes=plan.nodes,
         spares=plan.spares,
+        witnesses=plan.witnesses,
         groups=plan.groups,
         network=plan.network,
         flush_s=plan.flush_s,
@@ -122,13 +138,18 @@ def run_history(
         watch(world)
     clients = SimClients(world, count=plan.clients, accounts=ACCOUNTS, stop_s=plan.fault_time_s)
     FaultInjector(world, list(plan.faults))
+    operator = (
+        WitnessOperator(world, from_s=CALM_S, stop_s=plan.fault_time_s) if plan.witnesses else None
+    )
     world.run(plan.fault_time_s)
-    _heal(world, clients, plan)
+    _heal(world, clients, plan, operator)
     check_all(world, clients.operations)
-    return History(plan, world, clients.operations)
+    return History(plan, world, clients.operations, operator)
 
 
-def _heal(world: World, clients: SimClients, plan: HistoryPlan) -> None:
+def _heal(
+    world: World, clients: SimClients, plan: HistoryPlan, operator: WitnessOperator | None
+) -> None:
     last_fault_s = max((fault.at_s + fault.for_s for fault in plan.faults), default=0.0)
     world.run(max(0.0, last_fault_s - world.now) + 0.01)
     world.network = Network()
@@ -136,6 +157,8 @@ def _heal(world: World, clients: SimClients, plan: HistoryPlan) -> None:
     for number in world.nodes:
         world.start(number)
         world.resume(number)
+    if operator is not None:
+        world.run_until(lambda: operator.is_idle, HEAL_TIME_S, "the operator's last job finishes")
     clients.stop_s = world.now + HEAL_TIME_S
     for group in world.groups:
         last = clients.begin(group, b"last", b"last-%d" % group)
@@ -155,7 +178,15 @@ def _heal(world: World, clients: SimClients, plan: HistoryPlan) -> None:
 
 
 def _all_equal(world: World) -> bool:
-    return all(
-        len({world.nodes[number].disk.applied(group) for number in world.members(group)}) == 1
-        for group in world.groups
-    )
+    """Return whether the full replicas have equal states, and the witnesses have empty logs."""
+    for group in world.groups:
+        states, ends = set(), set()
+        for number in world.members(group):
+            disk = world.nodes[number].disk
+            if is_witness(world.replicas[group, number]):
+                ends.update(disk.log_range(group))
+            else:
+                states.add(disk.applied(group))
+        if len(states) != 1 or not ends <= {states.pop()[0]}:
+            return False
+    return True

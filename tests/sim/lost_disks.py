@@ -4,29 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.sim.disk import SimDisk
+from tests.sim.disk import EmptyDisk
 from tests.sim.histories import History, HistoryPlan, draw_plan, run_history
 from tests.sim.world import World
 
 from mailraft.node.common.interfaces import Configuration, replica_id
 
 RETURN_S = (0.0, 3.0)
-
-
-class EmptyDisk(SimDisk):
-    """An empty disk that replaces a lost one.
-
-    The commit check still counts entries on the lost disk as durable, because they were when they
-    were committed. The other checks then show whether losing them does any harm.
-    """
-
-    def __init__(self, lost: SimDisk, *, node: int) -> None:
-        super().__init__(node=node)
-        self._lost = lost
-
-    def holds_durably(self, group: int, index: int, term: int) -> bool:
-        held = super().holds_durably(group, index, term)
-        return held or self._lost.holds_durably(group, index, term)
 
 
 def lose_disk(world: World, number: int, voters: int, *, damaged: bool = False) -> None:

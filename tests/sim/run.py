@@ -1,4 +1,7 @@
-"""Runs many random histories and prints their event counts: `make sim SEEDS=n SEED0=k`."""
+"""Runs many random histories and prints their event counts: `make sim SEEDS=n SEED0=k`.
+
+With WITNESS=1, the groups have witnesses, and an operator loses disks and changes the members.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,11 @@ import sys
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
-from tests.sim.histories import History, run_history
+from tests.sim.histories import History, draw_witness_plan, run_history
 from tests.sim.shrink import shrink
+from tests.sim.witnesses import WitnessOperator
 
 CHUNK = 5
 
@@ -26,21 +31,28 @@ def count_events(history: History) -> Counter[str]:
             "reads under a lease": sum(operation.under_lease for operation in done),
             "power cuts": history.world.power_cuts,
             "elections": history.elections,
+            "elections of a witness": history.world.witness_terms,
             "faults": len(history.plan.faults),
             "histories with leases": history.world.watch.checks_leases,
+            **(_count_jobs(history.operator) if history.operator else {}),
             "histories": 1,
         }
     )
 
 
-def run_chunk(seeds: range) -> tuple[Counter[str], str]:
+def _count_jobs(operator: WitnessOperator) -> dict[str, int]:
+    return {f"jobs ({job})": count for job, count in sorted(operator.jobs.items())}
+
+
+def run_chunk(seeds: range, *, witness: bool = False) -> tuple[Counter[str], str]:
     """Run the histories of some seeds, and return their counts and any failure report."""
     counts: Counter[str] = Counter()
     for seed in seeds:
         try:
-            counts += count_events(run_history(seed))
+            plan = draw_witness_plan(seed) if witness else None
+            counts += count_events(run_history(seed, plan=plan))
         except Exception:  # noqa: BLE001 - whatever it was, it is tried again with fewer faults
-            return counts, str(shrink(seed))
+            return counts, str(shrink(seed, witness=witness))
     return counts, ""
 
 
@@ -53,6 +65,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seeds", type=int, default=150)
     parser.add_argument("--seed0", type=int, default=0)
     parser.add_argument("--workers", type=int, default=2)
+    parser.add_argument("--witness", action="store_true")
     options = parser.parse_args(argv)
     end = options.seed0 + options.seeds
     start_s = time.monotonic()
@@ -60,7 +73,7 @@ def main(argv: list[str]) -> int:
     with ProcessPoolExecutor(options.workers) as pool:
         firsts = range(options.seed0, end, CHUNK)
         chunks = [range(first, min(first + CHUNK, end)) for first in firsts]
-        for chunk_counts, failure in pool.map(run_chunk, chunks):
+        for chunk_counts, failure in pool.map(partial(run_chunk, witness=options.witness), chunks):
             counts += chunk_counts
             if failure:
                 pool.shutdown(wait=False, cancel_futures=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from tests.sim.histories import HistoryPlan, draw_plan, run_history
+from tests.sim.histories import HistoryPlan, draw_plan, draw_witness_plan, run_history
 from tests.sim.world import Network, World
 
 RUNS_MAX = 60
@@ -25,7 +25,8 @@ class HistoryFailure:
         return "\n".join(
             [
                 f"seed {plan.seed}: {self.error}",
-                f"to reproduce: make sim SEEDS=1 SEED0={plan.seed}",
+                f"to reproduce: make sim SEEDS=1 SEED0={plan.seed}"
+                + (" WITNESS=1" if plan.witnesses else ""),
                 "the smallest failing plan that was found:",
                 f"  {plan.nodes} nodes, {plan.spares} spares, {plan.groups} groups",
                 f"  {plan.clients} clients, flushes of {plan.flush_s} s",
@@ -54,9 +55,9 @@ def run_plan(plan: HistoryPlan, *, trace: bool = False) -> HistoryFailure | None
     return None
 
 
-def shrink(seed: int) -> HistoryFailure | None:
+def shrink(seed: int, *, witness: bool = False) -> HistoryFailure | None:
     """Return the smallest failure that can be derived from a seed, or None if the seed passes."""
-    smallest = run_plan(draw_plan(seed))
+    smallest = run_plan(draw_witness_plan(seed) if witness else draw_plan(seed))
     if smallest is None:
         return None
     runs = 0

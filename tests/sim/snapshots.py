@@ -78,6 +78,7 @@ class SnapshotNetwork:
         )
         link = (sender.number, receiver.number)
         alive = receiver.host is not None and receiver.run_number == sending.run_numbers[1]
+        alive = alive and self.world.replicas[sending.group, receiver.number] == sending.receiver
         if sender.host is None or sender.run_number != sending.run_numbers[0]:
             return None  # The receiver will discard its partial snapshot, or receive another one.
         if not alive or link in self.world.cut or self.world.rng.random() < 0.05:

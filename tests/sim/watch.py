@@ -26,6 +26,7 @@ class SafetyMonitor:
         self.leaders: dict[tuple[int, int], int] = {}  # Maps (group, term) to the leading node.
         # Maps (group, index) to the applied entry.
         self._applied: dict[tuple[int, int], AppliedEntry] = {}
+        self._last_applied: dict[int, int] = {}  # Maps each group to its highest applied index.
         self._committed: dict[tuple[int, int], int] = {}  # Maps (group, node) to its commit index.
         # Maps (group, node) to the highest term that it has revealed.
         self._terms: dict[tuple[int, int], int] = {}
@@ -59,11 +60,19 @@ class SafetyMonitor:
         """Check that all replicas apply the same entry at an index (Raft section 5.4.3)."""
         applied = (entry.term, entry.payload)
         first = self._applied.setdefault((group, entry.index), applied)
+        self._last_applied[group] = max(entry.index, self.get_last_applied(group))
         if first != applied:
             raise PropertyError(
                 f"state machine safety: index {entry.index} of group {group} is {first} and "
                 f"{applied}"
             )
+
+    def get_last_applied(self, group: int) -> int:
+        """Return the highest index that any replica has applied, and so may have acknowledged."""
+        return self._last_applied.get(group, 1)
+
+    def get_applied_term(self, group: int, index: int) -> int:
+        return self._applied[group, index][0]
 
     def on_commit_learned(self, group: int, node: int, index: int) -> None:
         """Record the commit index that a follower has learned, which needs no majority check."""

@@ -29,6 +29,7 @@ from mailraft.node.common.interfaces import (
     EntryKind,
     Put,
     get_node_number,
+    is_witness,
     replica_id,
 )
 from mailraft.node.consensus.heartbeat import CLOCK_RATE_RATIO_MAX
@@ -103,7 +104,7 @@ class World:
 
     The `spares` additional nodes have replicas that are not members yet. `after` schedules an
     event, and `run` advances the simulated clock. The rates of the nodes' clocks are `clock_rates`,
-    or else random within `clock_skew`.
+    or else random within `clock_skew`. The last `witnesses` of the `nodes` are witnesses.
     """
 
     def __init__(
@@ -112,6 +113,7 @@ class World:
         *,
         nodes: int = 3,
         spares: int = 0,
+        witnesses: int = 0,
         groups: int = 1,
         network: Network | None = None,
         settings: RaftSettings | None = None,
@@ -133,7 +135,7 @@ class World:
         self.snapshots = SnapshotNetwork(self)
         self.clients: Clients | None = None
         self.cut: set[tuple[int, int]] = set()
-        self.power_cuts = 0
+        self.power_cuts = self.witness_terms = 0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = 0
         self._sessions: dict[tuple[int, int], int] = {}
@@ -142,8 +144,15 @@ class World:
         self._broken: set[tuple[int, int]] = set()
         self._unnoticed: set[int] = set()  # The crashed nodes whose peers have not noticed yet.
         self.groups = range(1, groups + 1)
-        initial_configuration = Configuration(
-            1, tuple(replica_id(number, 1) for number in range(1, nodes + 1))
+        self.destroyed: set[int] = set()  # The nodes that cannot be started.
+        # Maps (group, node) to the id of the replica on that node's disk.
+        self.replicas = {
+            (group, number): replica_id(number, 1, witness=nodes - witnesses < number <= nodes)
+            for group in self.groups
+            for number in range(1, nodes + spares + 1)
+        }
+        self.initial_configuration = Configuration(
+            1, tuple(self.replicas[1, number] for number in range(1, nodes + 1))
         )
         empty_configuration = Configuration(0, ())
         self.nodes = {
@@ -156,9 +165,9 @@ class World:
             node.clock_ahead_s = self.rng.uniform(0, 1000 * clock_skew)
             for group in self.groups:
                 configuration = (
-                    initial_configuration if node.number <= nodes else empty_configuration
+                    self.initial_configuration if node.number <= nodes else empty_configuration
                 )
-                node.disk.create_group(group, replica_id(node.number, 1), configuration)
+                node.disk.create_group(group, self.replicas[group, node.number], configuration)
         rates = [node.clock_rate for node in self.nodes.values()]
         self.watch.checks_leases = max(rates) / min(rates) <= CLOCK_RATE_RATIO_MAX
         for number in self.nodes:
@@ -196,7 +205,7 @@ class World:
 
     def start(self, number: int) -> None:
         node = self.nodes[number]
-        if node.host is not None:
+        if node.host is not None or number in self.destroyed:
             return
         self._notice(number)
         node.run_number += 1
@@ -263,7 +272,7 @@ class World:
         leader = self.leader(group)
         if leader is not None and leader != target:
             self.note(f"n{leader} is asked to transfer group {group} to n{target}")
-            self.deliver_event(leader, TransferLeadership(group, replica_id(target, 1)))
+            self.deliver_event(leader, TransferLeadership(group, self.replicas[group, target]))
 
     def change_members(self, group: int, draw: float) -> None:
         """Ask a group's leader to add a learner, promote a learner or remove a voter.
@@ -516,6 +525,8 @@ class World:
 
     def _apply(self, node: SimNode, group: int, entry: Entry) -> None:
         """Apply an entry: append its value to its account once, however often it is retried."""
+        if is_witness(self.replicas[group, node.number]):
+            raise PropertyError(f"no state on a witness: n{node.number} applies {entry.index}")
         self.watch.on_apply(group, entry)
         effects: tuple[Put, ...] = ()
         first_index = entry.index
@@ -554,6 +565,7 @@ class World:
             if changed.leading:
                 self.watch.on_leader(changed.group, changed.term, node.number)
                 self.note(f"n{node.number} leads group {changed.group} in term {changed.term}")
+                self.witness_terms += is_witness(changed.replica)
                 for other in self.nodes.values():
                     if other.host is not None:
                         self.watch.check_lease(

@@ -50,6 +50,7 @@ class Configuration(_message.Message):
     """The members of a Raft group. A replica ID is (node ID << 32 | incarnation). A replica that is
     removed and added again, or that lost its disk, returns with a higher incarnation, so that its
     old votes and acknowledgements are never attributed to the new replica. 0 means no replica.
+    Bit 63 is set in the ID of a witness, which votes and stores the log but applies nothing.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -414,11 +415,24 @@ class AppendEntries(_message.Message):
     PREV_LOG_TERM_FIELD_NUMBER: _builtins.int
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    REPLICATED_INDEX_FIELD_NUMBER: _builtins.int
+    BASE_CONFIGURATION_FIELD_NUMBER: _builtins.int
     prev_log_index: _builtins.int
     prev_log_term: _builtins.int
     commit_index: _builtins.int
+    replicated_index: _builtins.int
+    """Sent only to a witness: the index up to which the log is committed and durable on every full
+    voter. The witness may discard its entries up to this index.
+    """
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogEntry]: ...
+    @_builtins.property
+    def base_configuration(self) -> Global___Configuration:
+        """Sent only to a witness, if the leader will not send the entries up to `prev_log_index`, which
+        are committed: the configuration at that index. A witness that lacks that entry restarts its
+        log after it. This takes the place of a snapshot.
+        """
+
     def __init__(
         self,
         *,
@@ -426,10 +440,12 @@ class AppendEntries(_message.Message):
         prev_log_term: _builtins.int = ...,
         commit_index: _builtins.int = ...,
         entries: _abc.Iterable[Global___LogEntry] | None = ...,
+        replicated_index: _builtins.int = ...,
+        base_configuration: Global___Configuration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["base_configuration", b"base_configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_index", b"commit_index", "entries", b"entries", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_configuration", b"base_configuration", "commit_index", b"commit_index", "entries", b"entries", "prev_log_index", b"prev_log_index", "prev_log_term", b"prev_log_term", "replicated_index", b"replicated_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -446,6 +462,7 @@ class AppendReply(_message.Message):
     RETRY_INDEX_FIELD_NUMBER: _builtins.int
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     AMNESIC_FIELD_NUMBER: _builtins.int
+    REPLICATED_INDEX_FIELD_NUMBER: _builtins.int
     BATCHING_FIELD_NUMBER: _builtins.int
     success: _builtins.bool
     match_index: _builtins.int
@@ -458,6 +475,8 @@ class AppendReply(_message.Message):
     """True if the sender is rejoining, so the reply must not count toward a quorum; see
     RecallRequest.
     """
+    replicated_index: _builtins.int
+    """Sent only by a witness: the highest AppendEntries.replicated_index that it has received."""
     batching: _builtins.bool
     """True if nothing waits for the sender to apply entries, so the leader may delay an append that
     carries only the commit index.
@@ -470,11 +489,12 @@ class AppendReply(_message.Message):
         retry_index: _builtins.int = ...,
         commit_index: _builtins.int = ...,
         amnesic: _builtins.bool = ...,
+        replicated_index: _builtins.int = ...,
         batching: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "batching", b"batching", "commit_index", b"commit_index", "match_index", b"match_index", "retry_index", b"retry_index", "success", b"success"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "batching", b"batching", "commit_index", b"commit_index", "match_index", b"match_index", "replicated_index", b"replicated_index", "retry_index", b"retry_index", "success", b"success"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
