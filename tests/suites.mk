@@ -135,8 +135,9 @@ sieve-distributions: $(VENV) ## compare the global Sieve scripts of four mail se
 # ---- Longer runs of the randomized tests ---------------------------------------------------------
 
 .PHONY: sim
-sim: $(VENV) ## simulate Raft histories (SEEDS=count, SEED0=first seed)
-	@$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS)
+sim: $(VENV) ## simulate Raft histories (SEEDS=count, SEED0=first seed, WITNESS=1)
+	@$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS) \
+		$(if $(WITNESS),--witness)
 
 .PHONY: disasters
 disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, SEED0)

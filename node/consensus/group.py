@@ -141,7 +141,7 @@ class RaftGroup:
                 self.transfers.begin(event.target)
 
     def _propose(self, event: Propose) -> None:
-        if self.witness is not None:
+        if self.witness is not None:  # Nothing could compute the reply, even if it leads.
             self.outcomes.append(ProposalRejected(event.token, self.id, 0))
             return
         if self.transfers.defer(event):
@@ -295,10 +295,14 @@ class RaftGroup:
         """Return the time at which this replica needs a step if no event arrives earlier."""
         if self.reads.pending or self.transfers.pending:
             return environment.now
+        if self.witness is not None and self.raft.role == LEADER:
+            return environment.now  # It keeps looking for a full voter that can take over.
         if self.journal.rejoining:
             return self.rejoin.next_query_s
         if self.raft.role != LEADER:
-            log_s = self.witness.discard_deadline_s() if self.witness else self.applying.deadline_s()
+            log_s = (
+                self.witness.discard_deadline_s() if self.witness else self.applying.deadline_s()
+            )
             return min(self.election.deadline_s(), log_s)
         return (
             self.followers.step_down_deadline_s()

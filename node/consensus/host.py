@@ -584,9 +584,10 @@ class RaftHost:
         if local_group is None:
             return None
         configuration = local_group.raft.configuration
+        applied_index += local_group.applying.deferred_entries
         return ReplicaPosition(
             local_group.replica,
-            applied_index + local_group.applying.deferred_entries,
+            0 if local_group.raft.is_witness else applied_index,
             local_group.journal.last_index,
             configuration.version,
             configuration.voters,

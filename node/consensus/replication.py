@@ -460,7 +460,7 @@ class ProgressTracker:
     def _should_send_commit(self, node: RaftNode, progress: Progress) -> bool:
         """Return whether to send the commit index now, because no entry has carried it in time.
 
-        The same applies to the replicated index, so that a witness empties its log in an idle group.
+        The same applies to the replicated index, so that an idle witness empties its log.
         """
         knows_commit = min(progress.commit_sent, progress.commit_known) >= self._raft.commit_index
         if knows_commit and not self._lacks_replicated_index(node):

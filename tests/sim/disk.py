@@ -84,7 +84,9 @@ class SimDisk(Store):
 
     def get_durable_metadata(self, group: int) -> ReplicaMetadata:
         """Return the metadata of a replica as a power failure now would leave it."""
-        return records.decode_group(self._memory.durable[keys.META].values[keys.group_record(group)])
+        return records.decode_group(
+            self._memory.durable[keys.META].values[keys.group_record(group)]
+        )
 
     def term(self, group: int, index: int) -> int | None:
         """Return the term of a log entry, or of the log's base entry."""
@@ -336,6 +338,9 @@ class MemoryBackend:
     def collect_garbage(self, share: float) -> bool:
         """Return False, because deleted rows take no space in memory."""
         return False
+
+    def compact(self) -> None:
+        """Do nothing, because deleted rows take no space in memory."""
 
     def statistics(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
         return {}

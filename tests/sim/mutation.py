@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from io import StringIO
 
 from tests.sim import lease_scenarios as leases
+from tests.sim import witness_scenarios as witnesses
 from tests.sim.failover_scenarios import FAILOVER_SCENARIOS
 from tests.sim.histories import run_history
 from tests.sim.membership_scenarios import MEMBERSHIP_SCENARIOS
@@ -376,6 +377,146 @@ MUTANTS = (
         - / 1000 / CLOCK_RATE_RATIO_MAX
         + / 1000""",
         leases.slow_clock_within_the_bound,
+    ),
+    Mutant(
+        "discard what one full voter has",
+        """raft
+        - min(self.commit_index, *indexes)
+        + min(self.commit_index, max(indexes))""",
+        witnesses.idle_witness_empties_its_log,
+    ),
+    Mutant(
+        "discard before the leader's flush",
+        """raft
+        - return self.journal.durable_index
+        + return self.journal.last_index""",
+        witnesses.witness_waits_for_the_disk_of_the_leader,
+    ),
+    Mutant(
+        "discard for a rejoining replica",
+        """raft
+        - return 0 if node in self.rejoining_followers else
+        + return 0 if False else""",
+        witnesses.witness_keeps_entries_for_a_rejoining_replica,
+    ),
+    Mutant(
+        "discard above the commit index",
+        """witness
+        - min(self._raft.replicated_index, self._raft.commit_index)
+        + min(self._raft.replicated_index, self._raft.journal.last_index)""",
+        witnesses.witness_discards_only_committed_entries,
+    ),
+    Mutant(
+        "keep the log of an idle witness",
+        """replication
+        - if knows_commit and not self._lacks_replicated_index(node):
+        + if knows_commit:""",
+        witnesses.idle_witness_empties_its_log,
+    ),
+    Mutant(
+        "skip entries that a witness has",
+        """replication
+        - if journal.term(index) == message.prev_log_term:
+        + if False:""",
+        witnesses.witness_keeps_what_the_leader_compacts,
+    ),
+    Mutant(
+        "rebuild a witness too early",
+        """replication
+        - if journal.rejoining and index > message.replicated_index:
+        + if False:""",
+        witnesses.rebuilt_witness_waits_for_both_full_replicas,
+    ),
+    Mutant(
+        "never skip entries for a witness",
+        """replication
+        - if progress.probing and previous <= self._find_witness_base():
+        + if False:""",
+        witnesses.witness_skips_compacted_entries,
+    ),
+    Mutant(
+        "remove the second copy",
+        """membership
+        - if current < FULL_VOTERS_MIN:
+        + if False:""",
+        witnesses.witness_is_replaced_beside_a_lagging_replica,
+    ),
+    Mutant(
+        "one full voter and a witness",
+        """membership
+        - if witnesses and len(voters) - witnesses < FULL_VOTERS_MIN:
+        + if False:""",
+        witnesses.witness_needs_two_full_voters,
+    ),
+    Mutant(
+        "a majority of witnesses",
+        """membership
+        - if 2 * witnesses > len(voters):
+        + if False:""",
+        witnesses.witness_needs_two_full_voters,
+    ),
+    Mutant(
+        "a witness changes the members",
+        """membership
+        - if raft.is_witness:
+        + if False:""",
+        witnesses.witness_serves_nothing,
+    ),
+    Mutant(
+        "a witness accepts a proposal",
+        """group
+        - if self.witness is not None:  # Nothing
+        + if False:  # Nothing""",
+        witnesses.witness_serves_nothing,
+    ),
+    Mutant(
+        "a witness accepts a read",
+        """reads
+        - if self._raft.is_witness:
+        + if False:""",
+        witnesses.witness_serves_nothing,
+    ),
+    Mutant(
+        "a witness holds a lease",
+        """lease
+        - or raft.is_witness:
+        + or False:""",
+        witnesses.witness_holds_no_lease,
+    ),
+    Mutant(
+        "a witness applies entries",
+        """raft
+        - return False  # A witness releases
+        + pass  # A witness releases""",
+        witnesses.witness_hands_over_its_log,
+    ),
+    Mutant(
+        "a witness keeps its leadership",
+        """witness
+        - self._transfers.begin(self._last_target.id)
+        + pass""",
+        witnesses.witness_hands_over_its_log,
+    ),
+    Mutant(
+        "a witness insists on one target",
+        """witness
+        - node == self._last_target
+        + 0""",
+        witnesses.witness_tries_another_target,
+    ),
+    Mutant(
+        "a needed witness waits",
+        """election
+        - self._campaign_if_needed(request)
+        + pass""",
+        witnesses.witness_hands_over_its_log,
+    ),
+    Mutant(
+        "transfer to a witness",
+        """replication
+        - raft.rejoining_followers - raft.witnesses
+        + raft.rejoining_followers""",
+        witnesses.witness_is_no_transfer_target,
     ),
 )
 

@@ -70,7 +70,7 @@ class Scene:
 
     Nodes are numbered from 1. `logs` gives the terms of each node's initial durable entries,
     starting at index 2. `terms` gives a node's current term if it differs from that of its last
-    entry.
+    entry. `witnesses` lists the nodes whose replicas are witnesses.
     """
 
     def __init__(
@@ -81,7 +81,9 @@ class Scene:
         terms: Mapping[int, int] = MappingProxyType({}),
         settings: RaftSettings = SETTINGS,
         spares: int = 0,
+        witnesses: Sequence[int] = (),
     ) -> None:
+        self._witnesses = witnesses
         self.settings = settings
         self.now = 100.0
         self.clock_rates: dict[int, float] = {}  # By node; the default is 1.
@@ -89,7 +91,9 @@ class Scene:
         self.seeds: dict[int, int] = {}  # The seed for a node's next start, if not its number.
         self.transcript: list[str] = []
         self.watch = SafetyMonitor()
-        initial_configuration = Configuration(1, tuple(_replica(n) for n in range(1, voters + 1)))
+        initial_configuration = Configuration(
+            1, tuple(self.replica(n) for n in range(1, voters + 1))
+        )
         self.initial_configuration = initial_configuration
         self.disks = {n: SimDisk(node=n) for n in range(1, voters + spares + 1)}
         self.hosts: dict[int, RaftHost] = {}
@@ -107,7 +111,7 @@ class Scene:
             empty_configuration = Configuration(0, ())
             disk.create_group(
                 GROUP,
-                _replica(number),
+                self.replica(number),
                 initial_configuration if number <= voters else empty_configuration,
             )
             if number in logs:
@@ -116,6 +120,9 @@ class Scene:
             self.start(number)
 
     # ---- nodes -----------------------------------------------------------------------------------
+
+    def replica(self, number: int) -> ReplicaId:
+        return replica_id(number, 1, witness=number in self._witnesses)
 
     def start(self, number: int) -> None:
         host = RaftHost(number, seed=self.seeds.get(number, number), settings=self.settings)
@@ -146,7 +153,7 @@ class Scene:
         self._note(f"n{number} restarts with an empty disk")
         self.disks[number] = SimDisk(node=number)
         self.disks[number].create_group(
-            GROUP, _replica(number), self.initial_configuration, rejoining=True
+            GROUP, self.replica(number), self.initial_configuration, rejoining=True
         )
         self.watch.on_disk_lost(GROUP, number)
         self.start(number)
@@ -166,7 +173,7 @@ class Scene:
         host.remove_group(GROUP)
         disk.remove_group(GROUP)
         disk.create_group(
-            GROUP, _replica(number), self.initial_configuration, rejoining=True, lost=True
+            GROUP, self.replica(number), self.initial_configuration, rejoining=True, lost=True
         )
         self.watch.on_disk_lost(GROUP, number)
         host.add_group(self.clock(number), GROUP, disk.load(GROUP), disk.log(GROUP))
@@ -342,7 +349,7 @@ class Scene:
 
     def transfer(self, number: int, target: int) -> None:
         self._note(f"n{number} is asked to transfer leadership to n{target}")
-        self.step(number, TransferLeadership(GROUP, _replica(target)))
+        self.step(number, TransferLeadership(GROUP, self.replica(target)))
 
     def prepare_shutdown(self, number: int) -> None:
         self._note(f"n{number} is about to stop")
@@ -352,7 +359,7 @@ class Scene:
         """Take a snapshot of a node's applied state, which `deliver_snapshot` can deliver later."""
         source = self.disks[number].snapshot(GROUP)
         self._note(f"n{number} begins a snapshot at {source.applied.index}/t{source.applied.term}")
-        return SnapshotInTransit(_replica(number), source)
+        return SnapshotInTransit(self.replica(number), source)
 
     def deliver_snapshot(self, number: int, snapshot: SnapshotInTransit) -> None:
         """Deliver a snapshot to a node and pass it to its Raft host."""
@@ -396,8 +403,8 @@ class Scene:
             GROUP,
             self._tokens,
             version,
-            tuple(map(_replica, voters)),
-            tuple(map(_replica, learners)),
+            tuple(map(self.replica, voters)),
+            tuple(map(self.replica, learners)),
         )
         self.step(number, wanted)
         return self._tokens
@@ -467,10 +474,6 @@ class SnapshotInTransit:
 
     sender: ReplicaId
     source: SnapshotSource
-
-
-def _replica(number: int) -> int:
-    return replica_id(number, 1)
 
 
 def _fill(disk: SimDisk, terms: Sequence[int], term: int) -> None:

@@ -15,13 +15,21 @@ from tests.sim.lease_scenarios import LEASE_SCENARIOS
 from tests.sim.membership_scenarios import MEMBERSHIP_SCENARIOS
 from tests.sim.scenarios import SCENARIOS, Scenario
 from tests.sim.snapshot_scenarios import SNAPSHOT_SCENARIOS
+from tests.sim.witness_scenarios import WITNESS_SCENARIOS
 
 TESTDATA = Path(__file__).parent / "testdata"
 
 
 @pytest.mark.parametrize(
     "scenario",
-    [*SCENARIOS, *FAILOVER_SCENARIOS, *MEMBERSHIP_SCENARIOS, *SNAPSHOT_SCENARIOS, *LEASE_SCENARIOS],
+    [
+        *SCENARIOS,
+        *FAILOVER_SCENARIOS,
+        *MEMBERSHIP_SCENARIOS,
+        *SNAPSHOT_SCENARIOS,
+        *LEASE_SCENARIOS,
+        *WITNESS_SCENARIOS,
+    ],
     ids=lambda scenario: scenario.__name__,
 )
 def test_scenario(scenario: Scenario) -> None:

@@ -33,9 +33,12 @@ def _body(envelope: raft_pb2.Envelope) -> str:
         case "append_entries":
             append = envelope.append_entries
             entries = " ".join(f"{entry.index}/t{entry.term}" for entry in append.entries)
+            # Only a witness is sent these two fields.
+            notes = f", replicated {append.replicated_index}" if append.replicated_index else ""
+            notes += ", as a new base" if append.HasField("base_configuration") else ""
             return (
                 f"appends [{entries}] after {append.prev_log_index}/t{append.prev_log_term}, "
-                f"commit {append.commit_index}"
+                f"commit {append.commit_index}{notes}"
             )
         case "append_reply":
             reply = envelope.append_reply
