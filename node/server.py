@@ -78,6 +78,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.node.runtime.witness_disk import check_witness_space, compact_discarded_logs
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService
 from mailraft.node.services.reading import pages
@@ -313,6 +314,7 @@ class NodeServer:
             "disk",
         )
         self._start_task(collect_garbage(self._space, self._store.collect_garbage), "garbage")
+        self._start_task(compact_discarded_logs(runtime, sleep), "witness disk")
         self._start_task(self._scrub.run(self.timer), "scrub")
         self._start_task(self._repairs.run(sleep), "repairs")
         self._start_task(self.search_index.run(), "search index")
@@ -503,9 +505,10 @@ class NodeServer:
         self.search_index.pacer.note_activity()
         shard = self.cluster.shard_of_slot(compute_slot(account_id))
         replica = self._runtime.replicas.get(shard)
-        if replica is None:
+        if replica is None or replica.is_witness:
+            problem = "has no replica" if replica is None else "is only a witness"
             raise errors.StaleRouteError(
-                f"node {self.node_name} has no replica of shard {shard}",
+                f"node {self.node_name} {problem} of shard {shard}",
                 detail=error_pb2.StaleRoute(
                     epoch=self.cluster.epoch, shard=shard, cluster_id=self.cluster.cluster_id
                 ),
@@ -513,8 +516,12 @@ class NodeServer:
         return replica
 
     def replicas(self) -> Iterable[Replica]:
-        """Return this node's replicas of mail shards, which excludes the meta group."""
-        return [each for group, each in self._runtime.replicas.items() if group != META_GROUP]
+        """Return this node's full replicas of mail shards, which excludes the meta group."""
+        replicas = self._runtime.replicas.items()
+        return [each for group, each in replicas if group != META_GROUP and not each.is_witness]
+
+    def witnesses(self) -> Iterable[Replica]:
+        return [each for each in self._runtime.replicas.values() if each.is_witness]
 
     @property
     def meta(self) -> Replica | None:
@@ -574,6 +581,7 @@ class NodeServer:
             command.do_chore.keep_modseq_floor = True
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
+        check_witness_space(self._runtime.host, replica.group, command)
         members = self._runtime.host.configuration(replica.group)
         self._space.admit(command, members.voters if members is not None else ())
 

@@ -141,6 +141,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         replica = self._replicas.get(group)
         if replica is None:
             raise errors.ShardNotFoundError(f"this node has no replica of shard {group}")
+        if replica.is_witness:
+            raise errors.ShardNotFoundError(f"this node is only a witness of shard {group}")
         return replica
 
     def _version(self, group: GroupId) -> int:

@@ -150,10 +150,11 @@ class NodeCollector(Collector):
             status = host.status(group)
             if status is None:
                 continue
-            leading.add_metric(label, int(status.leading))
+            leading.add_metric(label, int(status.leading and not replica.is_witness))
             term.add_metric(label, status.term)
             due_index = status.commit_index - status.deferred_entries
-            lag.add_metric(label, max(0, due_index - replica.applied_index))
+            unapplied = 0 if replica.is_witness else due_index - replica.applied_index
+            lag.add_metric(label, max(0, unapplied))
             last.add_metric(label, status.last_index)
             waiting.add_metric(label, replica.commands_waiting)
             age.add_metric(label, replica.heard_age_ms() / 1000)

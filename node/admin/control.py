@@ -144,6 +144,8 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         position = self._host.position(group, replica.applied_index)
         if status is None or configuration is None or position is None:
             return report
+        if replica.is_witness:  # It applies nothing, so its progress is its commit index.
+            report.applied_index = status.commit_index
         report.amnesic = position.rejoining
         report.last_index = status.last_index
         report.configuration.CopyFrom(

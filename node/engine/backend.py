@@ -149,6 +149,13 @@ class Backend(Protocol):
         and raises DiskError.
         """
 
+    def compact(self) -> None:
+        """Flush the memtables and rewrite all tables without their deleted rows.
+
+        This also removes the write-ahead log, and the blob files without a live body. The call
+        blocks on the disk, and raises DiskError.
+        """
+
     def copy_to(self, path: Path) -> None:
         """Create a checkpoint of the store in `path`, a new directory on the same file system.
 

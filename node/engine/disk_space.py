@@ -112,7 +112,7 @@ class DiskSpace:
         with free space are not a majority.
         """
         full_peers = self._full_peers()
-        if not (self.full or full_peers) or not _adds_data(command):
+        if not (self.full or full_peers) or not adds_data(command):
             return
         full = sum(get_node_number(each) in full_peers for each in voters) + self.full
         majority_has_space = 2 * full < len(voters)
@@ -164,7 +164,8 @@ async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) ->
         next_run_s = time.monotonic() + COLLECT_EVERY_S
 
 
-def _adds_data(command: command_pb2.Command) -> bool:
+def adds_data(command: command_pb2.Command) -> bool:
+    """Return whether a command is one of those that a full disk rejects."""
     action = command.WhichOneof("action")
     if action == "write_documents":
         return any(

@@ -1,8 +1,8 @@
 """Implements backend.Backend with RocksDB.
 
-Only this module and options.py use rocksdict. flush() and collect_garbage() release the GIL and run
-on their own threads. All other calls hold the GIL and run on the event loop's thread. rocksdict
-raises a bare Exception with RocksDB's status as its text.
+Only this module and options.py use rocksdict. flush(), compact() and collect_garbage() release the
+GIL and run on other threads. All other calls hold the GIL and run on the event loop's thread.
+rocksdict raises a bare Exception with RocksDB's status as its text.
 """
 
 from __future__ import annotations
@@ -291,6 +291,16 @@ class RocksBackend:
                 return self._collect(share)
             except Exception as error:
                 raise self._on_write_error("collect garbage", error) from error
+
+    def compact(self) -> None:
+        with self._collecting:
+            if self._db is None:
+                return
+            try:
+                for name in keys.COLUMN_FAMILIES:
+                    _compact(self._families[name], BottommostLevelCompaction.force_optimized())
+            except Exception as error:
+                raise self._on_write_error("compact", error) from error
 
     def _collect(self, share: float) -> bool:
         """Run one garbage collection step, and return whether it rewrote any files.

@@ -471,6 +471,14 @@ class Store:
         """
         return self._backend.collect_garbage(share)
 
+    def compact(self) -> None:
+        """Return the space of discarded log entries and their bodies to the file system.
+
+        The call rewrites every table, so it suits only a small store, such as that of a witness.
+        Make it on a worker thread. Raises DiskError or NoSpaceError.
+        """
+        self._backend.compact()
+
     def statistics(self, names: Sequence[str]) -> dict[str, dict[str, int]]:
         """Return the named RocksDB properties per column family, or {} if the store is closed."""
         return {} if self._backend.closed else self._backend.statistics(names)

@@ -4,7 +4,7 @@ Each node queries its peers and decides independently. A replica that differs fr
 group's voters quarantines itself, just like one with a corrupt log. Every node reports its findings
 in its log, metrics and status. If no majority agrees, for example because only two replicas can be
 compared, no replica is quarantined: the correct state is unknown, and the shard would lose its
-quorum.
+quorum. A witness has no digests, so two full replicas that differ are reported but not quarantined.
 """
 
 from __future__ import annotations
@@ -16,7 +16,14 @@ from collections.abc import Sequence
 import grpc
 
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
-from mailraft.node.common.interfaces import ClusterView, GroupId, Peer, ReplicaId, get_node_number
+from mailraft.node.common.interfaces import (
+    ClusterView,
+    GroupId,
+    Peer,
+    ReplicaId,
+    get_node_number,
+    is_witness,
+)
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.timer import Sleep
 from mailraft.node.peers.agreement import Digests, compare
@@ -59,6 +66,9 @@ class DigestExchange:
 
     def digests(self, group: GroupId) -> Digests:
         """Return the local replica's recent digests, in ascending order of applied index."""
+        replica = self._replicas.get(group)
+        if replica is not None and replica.is_witness:
+            return []
         return [(each.index, each.digest) for each in self._store.digests(group)]
 
     def differing(self, group: GroupId) -> frozenset[ReplicaId]:
@@ -97,6 +107,7 @@ class DigestExchange:
                 replica is None
                 or (replica.stopped and not quarantined)
                 or self._store.is_lost(group)
+                or self._is_rejoining_beside_witness(group)
             ):
                 continue
             item = response.replicas.add(group=group, replica=replica.replica, diverged=quarantined)
@@ -104,6 +115,15 @@ class DigestExchange:
                 for index, digest in self.digests(group):
                     item.digests.add(index=index, digest=digest)
         return response
+
+    def _is_rejoining_beside_witness(self, group: GroupId) -> bool:
+        """Return whether the local replica is rejoining a group that has a witness.
+
+        Such a replica must not count as serving, because it could form a majority with the witness
+        although neither has the shard's state.
+        """
+        position = self._host.position(group, 0)
+        return position is not None and position.rejoining and any(map(is_witness, position.voters))
 
     # ---- comparing -------------------------------------------------------------------------------
 

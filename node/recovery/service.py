@@ -22,6 +22,7 @@ from mailraft.node.common.interfaces import (
     GroupId,
     LogCorruptError,
     ReplicaId,
+    is_witness,
     replica_id,
 )
 from mailraft.node.consensus import forcing
@@ -113,6 +114,11 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         If this raises MailraftError, nothing has changed.
         """
         replica = self._replicas.get(request.group)
+        if is_witness(request.replica_id) or (replica is not None and replica.is_witness):
+            raise errors.JobConflictError(
+                f"shard {request.group} cannot continue from a witness, which stores no mail; "
+                "recover from a full replica, or restore a backup"
+            )
         lost_bodies = 0
         if request.copy or (replica is not None and self._host.status(request.group) is None):
             result, lost_bodies = await self._force_from_copy(request)

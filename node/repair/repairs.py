@@ -148,7 +148,7 @@ class RepairManager:
                 continue  # This replica is rebuilt later, with a quarantine of its own.
             if replica is None or status is None or self._store.is_lost(group):
                 return True
-            due_index = status.commit_index - status.deferred_entries
+            due_index = 0 if replica.is_witness else status.commit_index - status.deferred_entries
             if not status.leader or replica.applied_index < due_index:
                 return True
         return False

@@ -4,6 +4,8 @@ This module only does bookkeeping. A leader knows the index up to which each vot
 it is the match index (Raft figure 2), because a voter acknowledges only after its flush. A
 committed entry keeps its index, so it is durable on every voter whose match index is at least that
 index.
+
+A witness counts towards the majority, but towards no stronger level, because its copy is temporary.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-from mailraft.node.common.interfaces import ReplicaId
+from mailraft.node.common.interfaces import ReplicaId, is_witness
 
 # The limit on waiting calls per replica. Further callers receive OVERLOADED.
 WAITS_MAX = 8_192
@@ -32,32 +34,40 @@ class Shortfall:
 DurabilityRequirement = Callable[[Collection[ReplicaId], Collection[ReplicaId]], Shortfall | None]
 
 
+def without_witnesses(replicas: Collection[ReplicaId]) -> set[ReplicaId]:
+    return {each for each in replicas if not is_witness(each)}
+
+
 def require_at_least(replicas: int) -> DurabilityRequirement:
-    """Return a requirement for `replicas` voters, or for a majority if that is more."""
+    """Return a requirement for `replicas` full voters, and for a majority of all voters."""
 
     def shortfall(
         stored_on: Collection[ReplicaId], voters: Collection[ReplicaId]
     ) -> Shortfall | None:
         needed = max(replicas, len(voters) // 2 + 1)
+        full = len(without_witnesses(stored_on))
+        if full < min(replicas, len(stored_on)):
+            return Shortfall(replicas, full)
         return None if len(stored_on) >= needed else Shortfall(needed, len(stored_on))
 
     return shortfall
 
 
 def all_voters(stored_on: Collection[ReplicaId], voters: Collection[ReplicaId]) -> Shortfall | None:
-    """Return the shortfall of a write level that requires all voters, or None if it is met."""
+    """Return the shortfall of a write level that requires all full voters, or None."""
+    stored_on, voters = without_witnesses(stored_on), without_witnesses(voters)
     is_met = bool(voters) and set(voters) <= set(stored_on)
     return None if is_met else Shortfall(len(voters), len(stored_on))
 
 
 def require_each_zone(get_zone: Callable[[ReplicaId], str]) -> DurabilityRequirement:
-    """Return a requirement for at least one voter in every zone that has a voter."""
+    """Return a requirement for at least one full voter in every zone that has one."""
 
     def shortfall(
         stored_on: Collection[ReplicaId], voters: Collection[ReplicaId]
     ) -> Shortfall | None:
-        zones = {get_zone(each) for each in voters}
-        missing = zones - {get_zone(each) for each in stored_on}
+        zones = {get_zone(each) for each in without_witnesses(voters)}
+        missing = zones - {get_zone(each) for each in without_witnesses(stored_on)}
         if zones and not missing:
             return None
         return Shortfall(len(zones), len(zones) - len(missing), tuple(sorted(missing)))

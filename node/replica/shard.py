@@ -29,6 +29,7 @@ from mailraft.node.common.interfaces import (
     ReplicaId,
     StateMachine,
     View,
+    is_witness,
 )
 from mailraft.node.common.timer import end_sleep
 from mailraft.node.common.timing import EntryTimes
@@ -40,6 +41,7 @@ from mailraft.node.replica.durability import (
     DurabilityRequirement,
     DurabilityWaiters,
     require_only,
+    without_witnesses,
 )
 from mailraft.node.replica.proposals import (
     AppendedEntry,
@@ -101,6 +103,7 @@ class Replica:
         consensus: ConsensusStatus,
     ) -> None:
         self.group, self.replica = group, replica
+        self.is_witness = is_witness(replica)  # A witness never leads here, and its view is empty.
         self.machine, self.view = machine, view
         self.applied_index = applied_index
         # This object is replaced whenever the state changes in a way that no MODSEQ records. A
@@ -214,10 +217,11 @@ class Replica:
         return common_pb2.LEVEL_MET_YES if is_durable else common_pb2.LEVEL_MET_UNKNOWN
 
     def count_durable_copies(self, index: int) -> int:
-        """Return how many voters have the entry at `index` on disk, or 0 if this is not the
+        """Return how many full voters have the entry at `index` on disk, or 0 if this is not the
         leader.
         """
-        return sum(durable >= index for durable in self._consensus.durable().values())
+        durable = self._consensus.durable()
+        return sum(durable[voter] >= index for voter in without_witnesses(durable))
 
     async def accept(
         self, command: object, bodies: Iterable[bytes] = (), *, deadline_s: float
@@ -269,6 +273,8 @@ class Replica:
             ShuttingDownError: The replica has stopped.
         """
         self._check_running()
+        if self.is_witness:
+            raise self.lagging_error("it is a witness, which stores no mail")
         if consistency == common_pb2.CONSISTENCY_LEASE:
             return self.read_under_lease() or await self._wait_for_lease_read(deadline_s)
         start_s = self._now()
@@ -374,6 +380,8 @@ class Replica:
 
         If that is not known yet, a read index is requested so that a later call can return True.
         """
+        if self.is_witness:
+            return True  # It serves no reads, so no caller depends on its position.
         if self._indexes.fresh_as_of_s == -math.inf:
             self._refresh()
         return self._indexes.fresh_as_of_s > -math.inf
@@ -468,7 +476,7 @@ class Replica:
 
     def _refresh(self) -> None:
         """Request a read index in the background, so that later reads know the age of the data."""
-        if self.leadership.leader and not self._indexes.has_pending:
+        if self.leadership.leader and not (self._indexes.has_pending or self.is_witness):
             self._indexes.add().add_done_callback(_consume_exception)
             self._wake()
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common import failpoints
-from mailraft.node.common.interfaces import GroupId, ReplicaId
+from mailraft.node.common.interfaces import GroupId, ReplicaId, is_witness
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.timer import NodeTimer
 from mailraft.node.common.timing import FlushTimer
@@ -400,8 +400,11 @@ class Runtime:
             )
         for status in ready.changed:
             leadership = Leadership(status.leader, status.term, status.leading)
+            if is_witness(status.leader):
+                # A witness leads only to pass its log on, so no caller is directed to it.
+                leadership = Leadership(term=status.term)
             replica = self.replicas[status.group]
-            if replica.leadership.leader != status.leader and status.leader:
+            if replica.leadership.leader != leadership.leader and leadership.leader:
                 self._metrics.leader_changes.labels(status.group).inc()
             replica.set_leadership(leadership)
         for outcome in ready.outcomes:

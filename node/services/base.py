@@ -73,7 +73,10 @@ class NodeBackend(Protocol):
         """
 
     def replicas(self) -> Iterable[Replica]:
-        """Return this node's replicas of all mail shards, in no particular order."""
+        """Return this node's full replicas of mail shards, in no particular order."""
+
+    def witnesses(self) -> Iterable[Replica]:
+        """Return this node's witnesses, which know their leaders but serve no request."""
 
     @property
     def meta(self) -> Replica | None:

@@ -172,7 +172,7 @@ class ClusterHandler:
 
     def _collect_leader_hints(self, current: pb.ClusterMap) -> dict[int, pb.LeaderHint]:
         hints = {shard.id: shard.leader for shard in current.shards if shard.HasField("leader")}
-        for replica in self._node.replicas():
+        for replica in (*self._node.replicas(), *self._node.witnesses()):
             leader, term = replica.leadership.leader, replica.leadership.term
             if leader and term >= (hints[replica.group].term if replica.group in hints else 0):
                 hints[replica.group] = _make_leader_hint(replica)
@@ -247,7 +247,7 @@ class ClusterHandler:
         The result covers this node and the nodes that lead a shard with a replica here.
         """
         ages_ms = {self._node.cluster.node: 0}
-        for replica in self._node.replicas():
+        for replica in (*self._node.replicas(), *self._node.witnesses()):
             leader = get_node_number(replica.leadership.leader)
             if leader:
                 ages_ms[leader] = min(ages_ms.get(leader, 2**31), replica.heard_age_ms())

@@ -218,6 +218,9 @@ class FakeNode:
     def replicas(self) -> Iterable[Replica]:
         return [shard.replica for shard in self.shards.values()]
 
+    def witnesses(self) -> Iterable[Replica]:
+        return []
+
     @property
     def meta(self) -> Replica | None:
         return self.meta_shard.replica if self.meta_shard is not None else None
