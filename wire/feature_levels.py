@@ -109,6 +109,9 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.PasswordRecord.modseq": SESSIONS,
         "mailraft.internal.v1.Command.record_login": SESSIONS,
         "mailraft.internal.v1.LastLoginRecord": SESSIONS,
+        "mailraft.v1.Node.witness": WITNESSES,
+        "mailraft.v1.Replica.witness": WITNESSES,
+        "mailraft.v1.JobSpec.promote": WITNESSES,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.

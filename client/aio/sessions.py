@@ -25,7 +25,7 @@ class SessionCalls(ClientBase):
         level = response.map.feature_level or feature_levels.FIRST
         feature_levels.require(feature_levels.SESSIONS, level)
         shard = min(response.map.shards, key=lambda each: each.id)
-        return [Relay(shard.id, each.replica_id) for each in shard.replicas]
+        return [Relay(shard.id, each.replica_id) for each in shard.replicas if not each.witness]
 
     async def list_gateways(
         self, relay: Relay, *, deadline_s: float | None = None

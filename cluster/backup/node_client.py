@@ -150,7 +150,7 @@ class BackupNodeClient:
         return [shard.id for shard in self.map.shards if shard.id]
 
     def list_replica_nodes(self, group: int, *, leader_first: bool) -> list[int]:
-        """Return the nodes that have a voting replica of the shard, with the leader first or last.
+        """Return the nodes that have a full voter of the shard, with the leader first or last.
 
         The leader is the most up-to-date, whereas a follower is less busy.
         """
@@ -159,7 +159,9 @@ class BackupNodeClient:
         nodes = sorted(
             each.node_id
             for each in shard.replicas
-            if each.role != cluster_pb2.REPLICA_ROLE_LEARNER and each.node_id in node_ids
+            if each.role != cluster_pb2.REPLICA_ROLE_LEARNER
+            and each.node_id in node_ids
+            and not each.witness
         )
         # Rotate the list to spread the shards over the followers.
         offset = group % max(1, len(nodes))

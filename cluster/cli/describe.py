@@ -51,6 +51,7 @@ def node_to_json(status: cluster_pb2.NodeStatus) -> dict[str, object]:
         "weight_milli": member.weight_milli,
         "version": member.version,
         "state": format_node_state(status),
+        "witness": member.witness,
         "reachable": status.reachable,
         "heard_age_ms": status.heard_age_ms,
         "replicas": status.replicas,
@@ -74,7 +75,7 @@ def format_node_row(status: cluster_pb2.NodeStatus) -> tuple[object, ...]:
     used = format_size(status.disk_used_bytes) if status.disk_total_bytes else "-"
     return (
         member.name,
-        state,
+        f"{state}, witness" if member.witness else state,
         member.address,
         member.version or "-",
         status.replicas,
@@ -103,6 +104,11 @@ def format_replica_state(status: cluster_pb2.ReplicaStatus) -> str:
 
 def format_role(replica: cluster_pb2.Replica) -> str:
     return format_enum(cluster_pb2.ReplicaRole.Name(replica.role), "REPLICA_ROLE_")
+
+
+def format_replica_node(cluster: ClusterStatus, replica: cluster_pb2.Replica) -> str:
+    """Format the name of a replica's node, for example "n1", or "n3(witness)" for a witness."""
+    return cluster.name(replica.node_id) + ("(witness)" if replica.witness else "")
 
 
 def compute_replica_lag(status: cluster_pb2.ShardStatus) -> dict[int, int | None]:
@@ -141,6 +147,7 @@ def shard_to_json(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> di
                 "node": each.node_id,
                 "name": cluster.name(each.node_id),
                 "role": format_role(each),
+                "witness": each.witness,
                 "state": format_replica_state(states[each.replica_id]),
                 "applied_index": states[each.replica_id].applied_index,
                 "durable_index": states[each.replica_id].durable_index,
@@ -171,6 +178,8 @@ def describe_job(cluster: ClusterStatus, spec: job_pb2.JobSpec) -> str:
             return f"drain {cluster.name(spec.drain.node_id)}"
         case "decommission":
             return f"decommission {cluster.name(spec.decommission.node_id)}"
+        case "promote":
+            return f"promote {cluster.name(spec.promote.node_id)}"
         case None:
             return "nothing"
         case kind:

@@ -14,10 +14,11 @@ from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.metagroup import MetaGroup, compute_fingerprint
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.overview import build_overview
+from mailraft.cluster.control.topology.witnesses import select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
 from mailraft.cluster.control.upgrades import choose_level, get_enabled_level
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.common.interfaces import get_node_number
+from mailraft.node.common.interfaces import get_node_number, is_witness
 from mailraft.node.services.base import BoundService, HandlerCall, bind_service
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 from mailraft.wire import errors
@@ -116,6 +117,10 @@ class AdminHandlers:
         to = request.to_replica_id
         if to and to not in leader.configuration.voters:
             raise errors.ReplicaNotFoundError(f"shard {request.shard} has no voter {to}")
+        if is_witness(to):
+            raise errors.ReplicaNotFoundError(
+                f"replica {to} of shard {request.shard} is a witness, which cannot lead"
+            )
         if not request.validate_only and to != leader.replica_id:
             hand_over = control_pb2.HandOverRequest(group=request.shard, replica_id=to)
             try:
@@ -230,14 +235,17 @@ class AdminHandlers:
         remaining = [
             PlacementNode.from_proto(each) for each in state.iter_nodes(view) if each.id != number
         ]
-        hosts = {node.host_key for node in remaining if node.can_hold}
         replica_count = max((len(each.replicas) for each in state.iter_shards(view)), default=1)
         needed = min(
             replica_count, head.settings.replicas_per_shard if head is not None else replica_count
         )
+        has_witness = any(node.witness and node.can_hold for node in remaining)
+        remaining = select_shard_nodes(remaining, needed)
+        hosts = {node.host_key for node in remaining}
         try:
             if len(hosts) < needed:
-                raise PlacementError(f"{len(hosts)} hosts")
+                rule = " (a shard has at most one witness, beside two full replicas)"
+                raise PlacementError(f"{len(hosts)} hosts{rule if has_witness else ''}")
             Topology(remaining, needed)
         except PlacementError as error:
             raise errors.NotEnoughNodesError(

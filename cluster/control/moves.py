@@ -4,6 +4,9 @@ A move adds a learner, waits for it to catch up, promotes it, removes the old re
 its data to be deleted. The steps are stateless: the configuration that the group's leader reports
 shows how far the move is. Any controller can therefore resume it, and a repeated step is rejected
 because of its configuration version.
+
+A node holds at most one replica of a shard. When a promoted node replaces its witness with a full
+replica, the witness is therefore removed first.
 """
 
 from __future__ import annotations
@@ -16,8 +19,9 @@ from mailraft.cluster.control.observed import (
     TransferLeaderAction,
 )
 from mailraft.cluster.control.progress import record_cancelling, record_finished, record_progress
+from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
+from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number, is_witness
 from mailraft.v1 import cluster_pb2, job_pb2
 
 # Equal to node.consensus.membership.PROMOTION_LAG_ENTRIES: a leader does not promote a learner that
@@ -54,10 +58,19 @@ def _add(
         return None
     if _is_obsolete(observed, record):
         return _cancel(record, leader, "the destination node no longer accepts replicas")
+    if record.old_replica_id in voters and _is_in_place(record):
+        return _remove_witness_first(observed, record, leader)
     if new not in learners:
         if any(get_node_number(each) == get_node_number(new) for each in learners):
             return None  # Another job left a learner there; plan.py removes it.
         return build_change(leader, voters, learners | {new})
+    return _promote_learner(observed, record, leader)
+
+
+def _promote_learner(
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
+) -> ControlAction | None:
+    new, (voters, learners) = record.new_replica_id, _get_members(leader)
     if _get_report(observed, leader.group, new).amnesic:
         # This is permanent: a learner that restarts after losing its disk cannot find out what it
         # had promised.
@@ -69,6 +82,21 @@ def _add(
     if not _have_majority(observed, leader, voters | {new}):
         return _report_progress(record, 1, "waiting for a majority of the voters to catch up")
     return build_change(leader, voters | {new}, learners - {new})
+
+
+def _is_in_place(record: meta_pb2.MetaJobRecord) -> bool:
+    return get_node_number(record.old_replica_id) == get_node_number(record.new_replica_id)
+
+
+def _remove_witness_first(
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
+) -> ControlAction | None:
+    """Return the next action toward removing a witness whose node will hold the new replica."""
+    node = get_node_number(record.new_replica_id)
+    # The shard has one voter fewer until the copy is complete, so the copy must be able to start.
+    if not observed.is_reachable(node) or observed.reports[node].disk_full:
+        return _report_progress(record, 0, "waiting for the node to respond and have free space")
+    return _remove_voter(observed, record, leader, *_get_members(leader))
 
 
 def _remove(
@@ -96,17 +124,32 @@ def _remove_voter(
 ) -> ControlAction | None:
     old = record.old_replica_id
     remaining = voters - {old}
+    full_voters = [each for each in sorted(remaining) if not is_witness(each)]
+    caught_up = [each for each in full_voters if is_caught_up(observed, leader, each)]
+    if any(map(is_witness, voters)) and len(caught_up) < FULL_VOTERS_MIN:
+        return _wait_for_full_replicas(observed, record, full_voters)
     if not _have_majority(observed, leader, remaining):
         return _report_progress(
             record, 2, "waiting for a majority of the remaining voters to catch up"
         )
     if old == leader.replica_id:
-        transfer_target = max(
-            (each for each in sorted(remaining) if is_caught_up(observed, leader, each)),
-            key=lambda each: _get_match_index(leader, each),
-        )
+        transfer_target = max(caught_up, key=lambda each: _get_match_index(leader, each))
         return TransferLeaderAction(get_node_number(old), leader.group, transfer_target)
     return build_change(leader, remaining, learners)
+
+
+def _wait_for_full_replicas(
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, full_voters: list[ReplicaId]
+) -> ControlAction | None:
+    """Wait for the full replicas that will remain beside a witness, unless one of them is lost.
+
+    A shard has only one move at a time, so this one must end for the lost replica to be replaced.
+    """
+    is_lost = any(observed.is_lost(get_node_number(each)) for each in full_voters)
+    if is_lost or record.job.state == job_pb2.JOB_STATE_CANCELLING:
+        reason = "the old replica stays, because another full replica is unavailable"
+        return _finish(record, job_pb2.JOB_STATE_CANCELLED, reason)
+    return _report_progress(record, 2, f"waiting for {FULL_VOTERS_MIN} full replicas to catch up")
 
 
 def _can_cancel(record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport) -> bool:

@@ -1,4 +1,4 @@
-"""Plans the jobs that affect whole nodes: drain, decommission, rebalance, and replacing dead nodes.
+"""Plans the jobs that affect whole nodes: drain, decommission, rebalance, promote and replace.
 
 Jobs that relocate replicas start one child job per move (moves.py), up to the concurrency limit.
 """
@@ -22,12 +22,14 @@ from mailraft.cluster.control.topology.placement import (
     compute_moves,
     compute_target,
 )
+from mailraft.cluster.control.topology.witnesses import explain_unsafe_move, select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number
 from mailraft.v1 import cluster_pb2, job_pb2
 
 META_REPLICATION = 3
+_VOTER = cluster_pb2.REPLICA_ROLE_VOTER
 _DRAINS = (cluster_pb2.NODE_STATE_DRAINING, cluster_pb2.NODE_STATE_DRAINED)
 
 
@@ -43,6 +45,8 @@ def plan_next_steps(
             yield from _decommission(observed, job, capacity)
         case "rebalance":
             yield from _rebalance(observed, job, capacity)
+        case "promote":
+            yield from _promote(observed, job, capacity)
         case _:  # Moves are handled in moves.py.
             return
 
@@ -65,6 +69,27 @@ def plan_replacements(observed: ClusterObservation, capacity: int) -> Iterator[S
         yield from _start_moves(observed, planned, capacity, parent="")
 
 
+def plan_surplus_witness_removals(
+    observed: ClusterObservation, capacity: int
+) -> Iterator[StartJobAction]:
+    """Yield the removals of witnesses from shards that have more voters than they need.
+
+    A move leaves such a shard behind if it has to end before it has removed the old replica.
+    """
+    busy = {each.job.spec.move.shard for each in observed.move_jobs}
+    surplus = {
+        (shard.id, each.node_id)
+        for shard in observed.map.shards
+        if len(shard.replicas) > max(observed.settings.replicas_per_shard, META_REPLICATION)
+        for each in shard.replicas
+        if each.witness and shard.id not in busy
+    }
+    if surplus and capacity > 0:
+        removals = [each for each in plan_moves(observed) if each.add is None]
+        planned = [each for each in removals if (each.shard, each.remove) in surplus]
+        yield from _start_moves(observed, planned, capacity, parent="")
+
+
 def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | None:
     """Return the action that starts a rebalance for nodes with the setting `auto_rebalance`.
 
@@ -81,9 +106,9 @@ def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | N
         return None
     empty = willing - {each.node_id for shard in observed.map.shards for each in shard.replicas}
     hosts = {PlacementNode.from_proto(each).host_key for each in observed.map.nodes}
+    possible_replicas = observed.count_possible_replicas()
     lacks_replicas = len(observed.map.meta.replicas) < min(META_REPLICATION, len(hosts)) or any(
-        len(shard.replicas) < min(observed.settings.replicas_per_shard, len(hosts))
-        for shard in observed.map.shards
+        len(shard.replicas) < possible_replicas for shard in observed.map.shards
     )
     if not empty and not lacks_replicas:
         return None
@@ -111,24 +136,61 @@ def plan_moves(
         if each.id not in (without or set())
     ]
     accepting = {node.id for node in nodes if node.can_accept}
+    absent_witnesses = [
+        PlacementNode(each.id, witness=True)
+        for each in observed.map.nodes
+        if each.witness and each.id in (without or ())
+    ]
     shards: Placement = {shard.id: _get_voter_nodes(shard) for shard in observed.map.shards}
     meta: Placement = {META_GROUP: _get_voter_nodes(observed.map.meta)}
-    hosts = len({node.host_key for node in nodes if node.can_hold})
-    planned: list[ReplicaMove] = []
-    for current, replication in (
-        (meta, META_REPLICATION),
-        (shards, observed.settings.replicas_per_shard),
+    per_shard = observed.settings.replicas_per_shard
+    planned = _plan_promotions(
+        observed, {node.id for node in nodes if not node.witness} & accepting
+    )
+    for current, replication, candidates in (
+        (meta, META_REPLICATION, nodes),
+        (shards, per_shard, select_shard_nodes(nodes, per_shard)),
     ):
+        hosts = len({node.host_key for node in candidates if node.can_hold})
         try:
-            desired = compute_target(current, nodes, max(1, min(replication, hosts)))
+            desired = compute_target(current, candidates, max(1, min(replication, hosts)))
         except PlacementError:
             continue
         planned.extend(
             move
-            for move in compute_moves(current, desired, nodes)
+            for move in compute_moves(current, desired, [*nodes, *absent_witnesses])
             if (move.add in accepting if move.add else len(current[move.shard]) > replication)
         )
-    return planned
+    return [move for move in planned if _satisfies_witness_rules(observed, move)]
+
+
+def _plan_promotions(observed: ClusterObservation, full_nodes: set[int]) -> list[ReplicaMove]:
+    """Return the moves that replace the witnesses on promoted nodes with full replicas."""
+    return [
+        ReplicaMove(shard.id, add=each.node_id, remove=each.node_id)
+        for shard in observed.map.shards
+        for each in shard.replicas
+        if each.witness and each.role == _VOTER and each.node_id in full_nodes
+    ]
+
+
+def _satisfies_witness_rules(observed: ClusterObservation, move: ReplicaMove) -> bool:
+    """Return whether a move could finish now, in a shard that has or gets a witness.
+
+    Unreachable full replicas do not count. A move that waited for one would block its replacement.
+    """
+    shard, target = observed.group(move.shard), observed.node(move.add) if move.add else None
+    assert shard is not None
+    adds_witness = target is not None and target.witness and move.shard != META_GROUP
+    voters = [each for each in shard.replicas if each.role == _VOTER]
+    if not adds_witness and not any(each.witness for each in voters):
+        return True
+    staying = [each for each in voters if each.node_id != move.remove]
+    full = sum(not each.witness and not observed.is_unreachable(each.node_id) for each in staying)
+    full += target is not None and not adds_witness and move.add != move.remove
+    witnesses = sum(each.witness for each in staying) + adds_witness
+    # A witness that leaves counts until it has left.
+    return not explain_unsafe_move(full, max(1, witnesses), adds_witness=adds_witness)
 
 
 def _get_voter_nodes(shard: cluster_pb2.Shard) -> tuple[int, ...]:
@@ -136,9 +198,7 @@ def _get_voter_nodes(shard: cluster_pb2.Shard) -> tuple[int, ...]:
 
     Learners are excluded, because their move may be cancelled.
     """
-    return tuple(
-        each.node_id for each in shard.replicas if each.role == cluster_pb2.REPLICA_ROLE_VOTER
-    )
+    return tuple(each.node_id for each in shard.replicas if each.role == _VOTER)
 
 
 def build_job_spec(move: ReplicaMove) -> job_pb2.JobSpec:
@@ -177,7 +237,8 @@ def _drain(observed: ClusterObservation, job: job_pb2.Job) -> Iterator[ControlAc
 
 def _may_be_led_elsewhere(observed: ClusterObservation, number: GroupId) -> bool:
     group = observed.group(number)
-    nodes = [observed.node(node) for node in (_get_voter_nodes(group) if group is not None else ())]
+    replicas = group.replicas if group is not None else ()
+    nodes = [observed.node(r.node_id) for r in replicas if r.role == _VOTER and not r.witness]
     return any(node is not None and PlacementNode.from_proto(node).can_accept for node in nodes)
 
 
@@ -242,6 +303,41 @@ def _rebalance(
         return
     total = max(job.progress.steps_total, remaining)
     yield from _report_progress(job, total - remaining, total, "moving replicas")
+    yield from _start_moves(observed, planned, capacity, parent=job.id)
+
+
+def _promote(
+    observed: ClusterObservation, job: job_pb2.Job, capacity: int
+) -> Iterator[ControlAction]:
+    """Yield the next actions of a job that replaces a promoted node's witnesses."""
+    node = observed.node(job.spec.promote.node_id)
+    is_leaving = node is None or not PlacementNode.from_proto(node).can_hold
+    if node is None or is_leaving or job.state == job_pb2.JOB_STATE_CANCELLING:
+        yield record_finished(job, job_pb2.JOB_STATE_CANCELLED)
+        return
+    moving = {
+        each.job.spec.move.shard for each in observed.move_jobs if each.job.parent_job_id == job.id
+    }
+    possible_replicas = observed.count_possible_replicas()
+    remaining = moving | {
+        shard.id
+        for shard in observed.map.shards
+        if any(each.witness and each.node_id == node.id for each in shard.replicas)
+        # A move that was cancelled halfway has removed the witness without replacing it.
+        or len(_get_voter_nodes(shard)) < possible_replicas
+    }
+    if not remaining:
+        yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED)
+        return
+    planned = [
+        each
+        for each in (plan_moves(observed) if capacity > 0 else ())
+        if each.shard in remaining and each.remove in (node.id, None)
+    ]
+    stuck = capacity > 0 and not planned and not moving
+    total = max(job.progress.steps_total, len(remaining))
+    activity = "waiting for this node and two full replicas" if stuck else "copying shards"
+    yield from _report_progress(job, total - len(remaining), total, activity)
     yield from _start_moves(observed, planned, capacity, parent=job.id)
 
 

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from mailraft.cluster.control.topology import witnesses
+from mailraft.cluster.control.topology.zones import PlacementNode
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
@@ -69,6 +71,17 @@ class ClusterObservation:
         """
         after_s = self.settings.replace_after_ms / 1000
         return bool(after_s) and self.report_age_s.get(number, 0.0) > after_s
+
+    def is_lost(self, number: int) -> bool:
+        """Return whether the node is dead, or is unreachable and being removed by an operator."""
+        node = self.node(number)
+        is_leaving = node is not None and node.state == cluster_pb2.NODE_STATE_DECOMMISSIONING
+        return self.is_dead(number) or (is_leaving and self.is_unreachable(number))
+
+    def count_possible_replicas(self) -> int:
+        """Return how many replicas of each mail shard the settings and the nodes allow."""
+        nodes = map(PlacementNode.from_proto, self.map.nodes)
+        return witnesses.count_possible_replicas(nodes, self.settings.replicas_per_shard)
 
     def find_leader(self, group: GroupId) -> control_pb2.ReplicaReport | None:
         """Return the report of a group's leader, or None if no reachable node reports leading

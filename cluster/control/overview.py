@@ -40,7 +40,12 @@ def build_overview(observed: ClusterObservation) -> admin_pb2.GetClusterStatusRe
             if node.can_hold
         }
     )
-    shards = [_build_shard_status(observed, group, replicas, hosts) for group in observed.groups]
+    # A host holds at most one replica.
+    per_shard = observed.count_possible_replicas()
+    shards = [
+        _build_shard_status(observed, observed.map.meta, replicas, min(META_REPLICATION, hosts)),
+        *(_build_shard_status(observed, each, replicas, per_shard) for each in observed.map.shards),
+    ]
     # The per-node counts are about mail, so they exclude the meta group.
     mail_shards = [each.shard for each in shards if each.shard.id != META_GROUP]
     replica_counts = Counter(each.node_id for shard in mail_shards for each in shard.replicas)
@@ -79,7 +84,7 @@ def _build_node_status(
 
 
 def _build_shard_status(
-    observed: ClusterObservation, group: cluster_pb2.Shard, reports: Reports, hosts: int
+    observed: ClusterObservation, group: cluster_pb2.Shard, reports: Reports, desired_voters: int
 ) -> cluster_pb2.ShardStatus:
     leader = observed.find_leader(group.id)
     status = cluster_pb2.ShardStatus(shard=group)
@@ -113,11 +118,7 @@ def _build_shard_status(
             voters += 1
             live += state in _LIVE
     status.available = leader is not None and live > voters // 2
-    desired_replicas = (
-        META_REPLICATION if group.id == META_GROUP else observed.settings.replicas_per_shard
-    )
-    # A host holds at most one replica.
-    status.under_replicated = live < max(1, min(desired_replicas, hosts))
+    status.under_replicated = live < max(1, desired_voters)
     return status
 
 

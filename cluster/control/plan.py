@@ -24,7 +24,7 @@ from mailraft.cluster.control.observed import (
 from mailraft.cluster.control.topology.leaders import spread_leaders
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
 from mailraft.internal.v1 import control_pb2
-from mailraft.node.common.interfaces import META_GROUP, get_node_number
+from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness
 from mailraft.node.consensus import forcing
 from mailraft.node.peers.clocks import SKEW_MS_MAX
 from mailraft.v1 import cluster_pb2
@@ -56,6 +56,9 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
             capacity -= isinstance(action, StartJobAction)
             result.add(action)
     for begin in node_jobs.plan_replacements(observed, capacity):
+        capacity -= 1
+        result.add(begin)
+    for begin in node_jobs.plan_surplus_witness_removals(observed, capacity):
         result.add(begin)
     if balance:
         result.add(node_jobs.plan_automatic_rebalance(observed))
@@ -94,7 +97,12 @@ def _plan_record(
             if replica in leader.configuration.voters
             else cluster_pb2.REPLICA_ROLE_LEARNER
         )
-        newest.replicas.add(replica_id=replica, node_id=get_node_number(replica), role=role)
+        newest.replicas.add(
+            replica_id=replica,
+            node_id=get_node_number(replica),
+            role=role,
+            witness=is_witness(replica),
+        )
     forced = forcing.count_forced_recoveries(newest.configuration_version)
     if newest.id == META_GROUP and forced > forcing.count_forced_recoveries(
         mapped.configuration_version
@@ -150,11 +158,7 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
         for group, leader in leading.items()
         if group != META_GROUP
     }
-    try:
-        shares = Topology(eligible, 1).shares(max(1, len(current)))
-    except PlacementError:
-        return []
-    desired = spread_leaders(current, eligible, shares, current) if current else {}
+    desired = _choose_shard_leaders(current, [each for each in eligible if not each.witness])
     meta = leading.get(META_GROUP)
     if meta is not None:
         holders = (get_node_number(meta.replica_id), *_list_transfer_candidates(observed, meta))
@@ -170,15 +174,26 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
     return transfers
 
 
+def _choose_shard_leaders(
+    current: dict[int, tuple[int, ...]], eligible: list[PlacementNode]
+) -> dict[int, tuple[int, ...]]:
+    try:
+        shares = Topology(eligible, 1).shares(max(1, len(current)))
+    except PlacementError:
+        return {}
+    return spread_leaders(current, eligible, shares, current) if current else {}
+
+
 def _list_transfer_candidates(
     observed: ClusterObservation, leader: control_pb2.ReplicaReport
 ) -> list[int]:
-    """Return the nodes of the other voters that are caught up and are not being moved away."""
+    """Return the nodes of the other full voters that are caught up and are not being moved."""
     departing = {each.old_replica_id for each in observed.move_jobs}
     return [
         get_node_number(each.replica_id)
         for each in leader.progress
         if each.replica_id in leader.configuration.voters
+        and not is_witness(each.replica_id)
         and each.replica_id not in departing
         and moves.is_caught_up(observed, leader, each.replica_id)
     ]

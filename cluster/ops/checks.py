@@ -160,10 +160,11 @@ class IntegrityChecker(NodePool):
     def _compare_shard(
         self, shard: cluster_pb2.Shard, replicas: _ReplicaDigests, responding: Collection[int]
     ) -> ShardComparison:
-        name = {each.replica_id: self.names.get(each.node_id, "?") for each in shard.replicas}
+        full_replicas = [each for each in shard.replicas if not each.witness]
+        name = {each.replica_id: self.names.get(each.node_id, "?") for each in full_replicas}
         voters = [
             each.replica_id
-            for each in shard.replicas
+            for each in full_replicas
             if each.role != cluster_pb2.REPLICA_ROLE_LEARNER
         ]
         digests = {
@@ -177,8 +178,8 @@ class IntegrityChecker(NodePool):
             verdict.differing if verdict is not None else frozenset()
         )
         index = verdict.index if verdict is not None else 0
-        result = ShardComparison(shard.id, index, len(shard.replicas))
-        for each in sorted(shard.replicas, key=lambda each: each.node_id):
+        result = ShardComparison(shard.id, index, len(full_replicas))
+        for each in sorted(full_replicas, key=lambda each: each.node_id):
             if each.replica_id in differing:
                 result.differing.append(name[each.replica_id])
             elif each.replica_id in agreeing:
@@ -200,7 +201,7 @@ class IntegrityChecker(NodePool):
         return [
             await self._audit(node, shard.id)
             for shard in self.map.shards
-            if any(replica.node_id == node for replica in shard.replicas)
+            if any(each.node_id == node and not each.witness for each in shard.replicas)
         ]
 
     async def _audit(self, node: int, shard: int) -> BodyAuditResult:

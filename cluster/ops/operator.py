@@ -26,7 +26,7 @@ from mailraft.v1 import (
     job_pb2,
     job_pb2_grpc,
 )
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
 
@@ -102,6 +102,8 @@ class AdminClient:
 
         Repeating the call with the same name and address returns the same node.
         """
+        if node.witness:
+            await self._require_witness_support()
         request = self._prepare_mutation(admin_pb2.AddNodeRequest(node=node), validate)
         return (await self._call(lambda to: _Admin(to).AddNode, request)).node
 
@@ -121,6 +123,13 @@ class AdminClient:
         """Remove a node that is permanently lost."""
         request = self._prepare_mutation(admin_pb2.RemoveNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).RemoveNode, request)).node
+
+    async def promote(self, node: int, *, validate: bool = False) -> job_pb2.Job:
+        """Start making a witness node a full node."""
+        await self._require_witness_support()
+        spec = job_pb2.JobSpec(promote=job_pb2.PromoteSpec(node_id=node))
+        request = self._prepare_mutation(job_pb2.StartJobRequest(spec=spec), validate)
+        return (await self._call(lambda to: _Jobs(to).StartJob, request)).job
 
     # ---- shards
 
@@ -230,6 +239,11 @@ class AdminClient:
         change: Any = request
         change.request_id, change.validate_only = self._ids.next(), validate
         return request
+
+    async def _require_witness_support(self) -> None:
+        """Check the feature level here, because an older leader would add a full node instead."""
+        enabled = (await self.status()).feature_level or feature_levels.FIRST
+        feature_levels.require(feature_levels.WITNESSES, enabled)
 
     async def _fetch_settings(self) -> admin_pb2.GetSettingsResponse:
         request = admin_pb2.GetSettingsRequest()

@@ -53,7 +53,7 @@ class SearchIndexAdmin(NodePool):
         selected: dict[int, list[int]] = {}
         for each in self.map.shards:
             for replica in each.replicas if not shards or each.id in shards else ():
-                if replica.node_id in numbers:
+                if replica.node_id in numbers and not replica.witness:
                     selected.setdefault(replica.node_id, []).append(each.id)
         if not selected:
             raise ResourceNotFoundError(

@@ -97,7 +97,7 @@ async def _read_node(
 
     for shard in cluster_map.shards:
         for placed in shard.replicas:
-            if placed.node_id == node and accounts.get(shard.id):
+            if placed.node_id == node and not placed.witness and accounts.get(shard.id):
                 replica = ReplicaReader(channel, f"n{node}", placed.replica_id)
                 last_index = max(1, ledger.last_index[shard.id])
                 await replica.catch_up(accounts[shard.id][0], last_index)

@@ -90,7 +90,7 @@ class ClusterTopology:
         return self._range_shards[bisect(self._first_slots, slot) - 1]
 
     def get_endpoints(self, shard: int) -> tuple[Endpoint, ...]:
-        """Return the endpoints of a shard's replicas, or of all nodes for CLUSTER.
+        """Return the endpoints of a shard's full replicas, or of all nodes for CLUSTER.
 
         Raises ShardNotFoundError for an unknown shard.
         """
@@ -111,7 +111,7 @@ class ClusterTopology:
                 self.nodes[replica.node_id].zone,
             )
             for replica in shard.replicas
-            if replica.node_id in self.nodes
+            if replica.node_id in self.nodes and not replica.witness
         )
 
 

@@ -328,6 +328,7 @@ async def locate(session: CommandSession, account: AccountArgument) -> None:
     location = await session.client.locate(account)
     leader = location.shard.leader.node_id
     replicas = {replica.node_id: replica.replica_id for replica in location.shard.replicas}
+    witnesses = {replica.node_id for replica in location.shard.replicas if replica.witness}
     nodes = [
         {
             "node": node.id,
@@ -335,6 +336,7 @@ async def locate(session: CommandSession, account: AccountArgument) -> None:
             "address": node.address,
             "replica_id": replicas.get(node.id, 0),
             "leader": node.id == leader,
+            "witness": node.id in witnesses,
         }
         for node in location.nodes
     ]
@@ -348,7 +350,12 @@ async def locate(session: CommandSession, account: AccountArgument) -> None:
         {"account": account, "slot": location.slot, "shard": location.shard.id, "nodes": nodes},
         ("NODE", "ADDRESS", "REPLICA", ""),
         [
-            (each["name"], each["address"], each["replica_id"], "leader" if each["leader"] else "")
+            (
+                each["name"],
+                each["address"],
+                each["replica_id"],
+                "leader" if each["leader"] else "witness" if each["witness"] else "",
+            )
             for each in nodes
         ],
     )

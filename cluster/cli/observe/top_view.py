@@ -101,7 +101,7 @@ def _render_nodes(snapshot: TopSnapshot) -> RenderableType:
         )
         state = describe.format_node_state(each) if each.reachable else "UNREACHABLE"
         table.add_row(
-            each.node.name,
+            f"{each.node.name} (witness)" if each.node.witness else each.node.name,
             each.node.zone or "-",
             Text(
                 state,

@@ -20,9 +20,10 @@ from mailraft.cluster.cli.session import (
 )
 from mailraft.cluster.cli.start import processes
 from mailraft.cluster.cli.start.processes import ConfigOption, ParentOption
-from mailraft.cluster.errors import ExitCode, NotConfirmedError, SettingsError
+from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError, SettingsError
 
 if TYPE_CHECKING:
+    from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.v1 import cluster_pb2, job_pb2
 
 SettingValues = dict[str, str | int | float | bool | Path]
@@ -33,7 +34,7 @@ app = typer.Typer(invoke_without_command=True, rich_markup_mode=None)
 def node(
     context: typer.Context, config: ConfigOption = None, with_parent: ParentOption = False
 ) -> None:
-    """Run a storage node, or list, add, drain and remove nodes.
+    """Run a storage node, or list, add, drain, promote and remove nodes.
 
     Without a subcommand, runs a node in the foreground until SIGTERM or Ctrl-C.
 
@@ -99,6 +100,8 @@ async def status(session: CommandSession, node: NodeArgument) -> None:
                 )
                 document.append({"shard": shard.shard.id, "state": replica_state, "behind": behind})
     line = f"{target.node.name} {describe.format_node_state(target)}"
+    if target.node.witness:
+        line += " witness"
     line += f" replicas={target.replicas} leads={target.leaders}"
     if target.reachable:
         used, free = map(describe.format_size, (target.disk_used_bytes, target.disk_free_bytes))
@@ -134,6 +137,13 @@ async def add(
     weight: Annotated[
         float, typer.Option(min=0.001, max=100, help="Share of replicas, relative to other nodes.")
     ] = 1.0,
+    witness: Annotated[
+        bool,
+        typer.Option(
+            "--witness",
+            help="Add a witness, which votes and keeps the log but stores no mailboxes.",
+        ),
+    ] = False,
     write_config: Annotated[
         Path | None,
         typer.Option(
@@ -155,14 +165,20 @@ async def add(
     """Add a node to the cluster, and print how to start it.
 
     The node holds no replicas until the next rebalance. The command is idempotent: the same name
-    and address refer to the same node.
+    and address refer to the same node. A witness receives replicas only while too few hosts have
+    full nodes; see docs/witness.md.
 
     Example: mailraft node add n4 10.0.0.4:7400 --zone b --write-config n4
     """
     from mailraft.v1 import cluster_pb2
 
     requested = cluster_pb2.Node(
-        name=name, address=address, zone=zone, host=host, weight_milli=round(weight * 1000)
+        name=name,
+        address=address,
+        zone=zone,
+        host=host,
+        weight_milli=round(weight * 1000),
+        witness=witness,
     )
     if write_config is not None and (write_config / "node.toml").exists():
         hint = "choose another directory, or omit --write-config"
@@ -176,6 +192,9 @@ async def add(
     admitted = await session.operator.add_node(requested, validate=dry_run)
     document = {"node": admitted.id, "name": admitted.name, "address": admitted.address}
     line = f"{admitted.name} is node {admitted.id} at {admitted.address}"
+    if admitted.witness:
+        document["witness"] = True
+        line += ", a witness"
     if write_config is not None and not dry_run:
         _write_config(
             write_config,
@@ -246,6 +265,8 @@ def _print_start_instructions(
         steps.append(f"copy ca.pem, {name}.pem and {name}.key to {directory / 'certs'}")
     steps.append(f"start the node on its host: mailraft node --config {directory / 'node.toml'}")
     steps.append("move replicas to it: mailraft rebalance start")
+    if admitted.witness:
+        steps.append("if it replaces a node: mailraft node decommission NODE")
     for position, step in enumerate(steps, 1):
         typer.echo(f"  {position}. {step}")
 
@@ -309,6 +330,77 @@ async def undrain(
         {"node": undrained.id, "name": undrained.name, "state": "active"},
         dry=dry_run,
     )
+
+
+@app.command()
+@admin_command
+async def promote(
+    session: CommandSession,
+    node: NodeArgument,
+    no_wait: NoWaitOption = False,
+    timeout: TimeoutOption = JOB_DEADLINE_S,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Make a witness a full node while the cluster serves.
+
+    The node receives a copy of every shard, so it needs as much disk space as a full node. While a
+    shard is being copied, it needs both of its full replicas to accept writes. A promotion cannot
+    be undone. See docs/witness.md.
+
+    Example: mailraft node promote n3
+    """
+    from mailraft.cluster.cli import describe
+    from mailraft.v1 import job_pb2
+
+    cluster = await session.fetch_status()
+    before = cluster.node(node)
+    name, node_id = before.node.name, before.node.id
+    if before.node.witness:
+        _check_promotion(cluster, before)
+    spec = job_pb2.JobSpec(promote=job_pb2.PromoteSpec(node_id=node_id))
+    job = await session.start_or_join_job(session.operator.promote(node_id, validate=dry_run), spec)
+    document = {"node": node_id, "name": name, "replicas": before.replicas}
+    line = f"{name} is a full node with {before.replicas} replicas"
+    if dry_run:
+        session.print_result(line, document, dry=True)
+        return
+    if no_wait:
+        session.print_result(f"{name} is being promoted: job {job.id}", {**document, "job": job.id})
+        return
+    job = await session.wait_for_job(job, f"promote {name}", timeout)
+    took_s = describe.compute_elapsed_s(job)
+    session.print_result(
+        f"{line} after {took_s:.1f} s", {**document, "job": job.id, "took_s": took_s}
+    )
+
+
+def _check_promotion(cluster: ClusterStatus, witness: cluster_pb2.NodeStatus) -> None:
+    """Refuse a promotion that could not finish, because it cannot be undone."""
+    from mailraft.cluster.cli.describe import format_size
+
+    name = witness.node.name
+    shards = [
+        each.shard
+        for each in cluster.reply.shards
+        if any(r.witness and r.node_id == witness.node.id for r in each.shard.replicas)
+    ]
+    holders = {witness.node.id} | {each.node_id for shard in shards for each in shard.replicas}
+    for each in cluster.nodes:
+        if each.node.id in holders and not each.reachable:
+            raise ClusterError(
+                f"{name} cannot be promoted while {each.node.name} is unreachable",
+                f"start {each.node.name}; if it is permanently lost, replace it first",
+            )
+    # The stores of the full nodes show the size after compression, which the shard sizes do not.
+    copies = sum(not each.witness for shard in shards for each in shard.replicas)
+    stores = [each for each in cluster.nodes if each.node.id in holders and not each.node.witness]
+    needed_bytes = sum(each.disk_used_bytes for each in stores) * len(shards) // max(1, copies)
+    if needed_bytes > witness.disk_free_bytes:
+        raise ClusterError(
+            f"{name} has {format_size(witness.disk_free_bytes)} of free disk space, but its "
+            f"replicas need about {format_size(needed_bytes)}",
+            "enlarge its disk, or add a full node and decommission the witness",
+        )
 
 
 @app.command()

@@ -17,6 +17,7 @@ from mailraft.cluster.cli.session import (
     admin_command,
 )
 from mailraft.cluster.control.topology import placement
+from mailraft.cluster.control.topology.witnesses import select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.v1 import admin_pb2, job_pb2
@@ -180,6 +181,7 @@ def _compute_skew(
             nodes_by_shard[move.shard] -= {move.from_node_id}
             nodes_by_shard[move.shard] |= {move.to_node_id} - {0}
     nodes = [PlacementNode.from_proto(each.node) for each in cluster.nodes]
+    nodes = select_shard_nodes(nodes, settings.replicas_per_shard)
     hosts = len({node.host_key for node in nodes if node.can_accept})
     replication = max(1, min(settings.replicas_per_shard, hosts))
     try:
@@ -192,4 +194,5 @@ def _compute_skew(
 def _estimate_bytes(cluster: ClusterStatus, moves: Sequence[job_pb2.MoveSpec]) -> int:
     """Return the total size of the shards that the moves copy to new replicas."""
     sizes = {each.shard.id: each.size_bytes for each in cluster.shards}
-    return sum(sizes.get(each.shard, 0) for each in moves if each.to_node_id)
+    witnesses = {each.node.id for each in cluster.nodes if each.node.witness}
+    return sum(sizes.get(each.shard, 0) for each in moves if each.to_node_id not in {0, *witnesses})

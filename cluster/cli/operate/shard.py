@@ -62,7 +62,7 @@ async def list_(
             describe.format_shard_state(each),
             _format_leader(cluster, each),
             describe.format_live_replicas(each),
-            ",".join(cluster.name(replica.node_id) for replica in each.shard.replicas),
+            ",".join(describe.format_replica_node(cluster, r) for r in each.shard.replicas),
         )
         for each in shards
     ]
@@ -90,7 +90,7 @@ async def show(session: CommandSession, shard: ShardArgument) -> None:
     session.print_result(line, describe.shard_to_json(cluster, shard_status))
     rows: list[tuple[object, ...]] = []
     for replica, status in zip(shard_status.shard.replicas, shard_status.replicas, strict=True):
-        role = describe.format_role(replica)
+        role = describe.format_role(replica) + (", witness" if replica.witness else "")
         lag = describe.compute_replica_lag(shard_status)[replica.replica_id]
         behind = "-" if lag is None else lag
         replica_state = describe.format_replica_state(status)

@@ -93,9 +93,17 @@ def make_map(
         typer.Option(
             "--node",
             metavar="NUMBER=HOST:PORT[@ZONE]",
-            help="A node of the cluster; repeat for each node.",
+            help="A full node of the cluster; repeat for each node.",
         ),
     ],
+    witness: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--witness",
+            metavar="NUMBER=HOST:PORT[@ZONE]",
+            help="A witness node, which gives two full nodes a third vote and stores no mailboxes.",
+        ),
+    ] = None,
     shards: Annotated[
         int, typer.Option(min=1, max=4096, help="Number of shards; cannot be changed later.")
     ] = 64,
@@ -112,7 +120,9 @@ def make_map(
     from mailraft.cluster.errors import SettingsError
 
     with report_errors(output):
-        cluster_map = mapfile.make([_parse_node(each) for each in node], shards)
+        nodes = [_parse_node(each) for each in node]
+        nodes += [_parse_node(each, witness=True) for each in witness or ()]
+        cluster_map = mapfile.make(nodes, shards)
         if file.exists():
             hint = (
                 "the map of a running cluster must not change; choose another file for a new "
@@ -124,11 +134,13 @@ def make_map(
         except OSError as error:
             raise SettingsError(f"cannot write {file}: {error.strerror}") from error
     document = {"cluster_id": cluster_map.cluster_id, "nodes": len(node), "shards": shards}
+    if witness:
+        document["witnesses"] = len(witness)
     line = " ".join(f"{name}={value}" for name, value in document.items())
     print_result(output, f"{file}: {line}", document)
 
 
-def _parse_node(text: str) -> cluster_pb2.Node:
+def _parse_node(text: str, *, witness: bool = False) -> cluster_pb2.Node:
     """Parse NUMBER=HOST:PORT[@ZONE] into a node. Each loopback node counts as a separate host."""
     from mailraft.cluster.control.topology.addresses import is_loopback, split_address
     from mailraft.cluster.errors import SettingsError
@@ -141,7 +153,8 @@ def _parse_node(text: str) -> cluster_pb2.Node:
         if not 0 < int(number) < 2**32:
             raise ValueError("the node number must be between 1 and 4294967295")
     except ValueError as error:
-        raise SettingsError(f"invalid --node {text!r}: {error}") from None
+        option = "--witness" if witness else "--node"
+        raise SettingsError(f"invalid {option} {text!r}: {error}") from None
     return cluster_pb2.Node(
         id=int(number),
         name=f"n{number}",
@@ -150,6 +163,7 @@ def _parse_node(text: str) -> cluster_pb2.Node:
         host="" if is_loopback(address) else host,
         state=cluster_pb2.NODE_STATE_ACTIVE,
         weight_milli=1000,
+        witness=witness,
     )
 
 

@@ -32,7 +32,14 @@ RESTARTS_WINDOW_S = 60.0
 
 def up(
     nodes: Annotated[
-        int | None, typer.Option(min=1, help="Number of nodes in a new cluster.  [default: 3]")
+        int | None,
+        typer.Option(
+            min=1, help="Number of full nodes in a new cluster.  [default: 3, or 2 with a witness]"
+        ),
+    ] = None,
+    witnesses: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of witness nodes in a new cluster.  [default: 0]"),
     ] = None,
     shards: Annotated[
         int | None, typer.Option(min=1, help="Number of shards in a new cluster.  [default: 8]")
@@ -89,6 +96,7 @@ def up(
     with report_errors(output):
         options = LocalOptions(
             nodes=nodes,
+            witnesses=witnesses,
             shards=shards,
             port=DEFAULT_PORT if port is None else port,
             port_needed=bool(port),
@@ -174,13 +182,20 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
                 "nodes": {
                     each.name: each.address for each in cluster.map.nodes if each.id in started
                 },
+                "witnesses": [
+                    each.name for each in cluster.map.nodes if each.witness and each.id in started
+                ],
                 "shards": len(cluster.map.shards),
                 "folder": str(cluster.folder),
             }
         )
         return
     connection_options = "" if directory == LOCAL_DIRECTORY else _format_connection_options(cluster)
-    counts = f"{len(started)} nodes, {len(cluster.map.shards)} shards"
+    witnesses = len(set(started) & set(cluster.witnesses))
+    counts = f"{len(started) - witnesses} nodes, "
+    if witnesses:
+        counts += "1 witness, " if witnesses == 1 else f"{witnesses} witnesses, "
+    counts += f"{len(cluster.map.shards)} shards"
     certs = f'certs="{cluster.certs_folder}"' if cluster.certs_folder else "insecure=True"
     relay, security = cluster.options.smtp_relay, "none"
     if cluster.certs_folder:

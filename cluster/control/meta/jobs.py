@@ -6,12 +6,14 @@ from collections.abc import Iterator
 
 from mailraft.cluster.control.meta import nodes
 from mailraft.cluster.control.meta.state import FINISHED, format_job_id, parse_job_id
+from mailraft.cluster.control.topology.witnesses import explain_unsafe_move
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.common.interfaces import replica_id
+from mailraft.node.common.interfaces import META_GROUP, is_witness, replica_id
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2, job_pb2
+from mailraft.wire import feature_levels
 
 FORMAT = 1
 OPEN_JOBS_MAX = 20_000
@@ -26,7 +28,7 @@ def begin(
 ) -> meta_pb2.MetaReply:
     request = command.begin_job
     kind = request.spec.WhichOneof("spec")
-    if kind not in _SUPPORTED:
+    if not _is_supported(transaction, kind):
         raise MailstoreError(
             error_pb2.ERROR_REASON_FEATURE_NOT_ENABLED,
             f"this version does not support jobs of type {kind!r}",
@@ -58,6 +60,9 @@ def begin(
         case "rebalance":
             if any(each.job.spec.HasField("rebalance") for each in running):
                 raise _build_conflict("a rebalance is already running")
+        case "promote":
+            _reject_duplicate(request.spec, running)
+            nodes.promote(transaction, request.spec.promote.node_id)
         case _:
             raise AssertionError(kind)
     head.next_job += 1
@@ -97,6 +102,13 @@ def advance(
     return meta_pb2.MetaReply(job=record)
 
 
+def _is_supported(transaction: Transaction, kind: str | None) -> bool:
+    if kind != "promote":
+        return kind in _SUPPORTED
+    # An older leader proposes this job without knowing it, and older replicas reject it.
+    return nodes.edit_head(transaction).feature_level >= feature_levels.WITNESSES
+
+
 def _begin_move(
     transaction: Transaction,
     head: meta_pb2.MetaHeadRecord,
@@ -122,7 +134,10 @@ def _begin_move(
         )
     if move.to_node_id:
         target = nodes.read(transaction, move.to_node_id)
-        if move.to_node_id in holders:
+        is_promotion = (
+            target.id == move.from_node_id and is_witness(holders[target.id]) and not target.witness
+        )
+        if move.to_node_id in holders and not is_promotion:
             raise _build_conflict(f"node {target.id} already has a replica of shard {move.shard}")
         if target.state != cluster_pb2.NODE_STATE_ACTIVE:
             raise bad_field_error(
@@ -134,11 +149,26 @@ def _begin_move(
                     f"move.to_node_id: node {other} on the same host {target.host} already has a "
                     "replica"
                 )
-        record.new_replica_id = replica_id(target.id, head.next_incarnation)
+        witness = target.witness and move.shard != META_GROUP
+        record.new_replica_id = replica_id(target.id, head.next_incarnation, witness=witness)
         head.next_incarnation += 1
     elif not move.from_node_id:
         raise bad_field_error("move: a source node or a destination node is required")
     record.old_replica_id = holders.get(move.from_node_id, 0)
+    _check_witness_rules(stored.shard, record)
+
+
+def _check_witness_rules(shard: cluster_pb2.Shard, record: meta_pb2.MetaJobRecord) -> None:
+    voters = {
+        each.replica_id for each in shard.replicas if each.role == cluster_pb2.REPLICA_ROLE_VOTER
+    }
+    remaining = (voters | {record.new_replica_id}) - {record.old_replica_id, 0}
+    witnesses = sum(map(is_witness, remaining))
+    reason = explain_unsafe_move(
+        len(remaining) - witnesses, witnesses, adds_witness=is_witness(record.new_replica_id)
+    )
+    if reason:
+        raise bad_field_error(f"move: {reason}")
 
 
 def _reject_duplicate(spec: job_pb2.JobSpec, running: list[meta_pb2.MetaJobRecord]) -> None:

@@ -14,6 +14,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2
+from mailraft.wire import feature_levels
 
 NODES_MAX = 4_096  # Removed nodes do not count.
 WEIGHT_MAX_MILLI = 100_000
@@ -61,9 +62,16 @@ def admit(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> me
     request = command.admit_node.node
     _check_form(request)
     head = edit_head(transaction)
+    # An older leader proposes the field without knowing it, and older replicas ignore it.
+    witness = request.witness and head.feature_level >= feature_levels.WITNESSES
     members = _list_members(transaction)
     for existing in members:
         if existing.name == request.name and existing.address == request.address:
+            if witness and not existing.witness:
+                raise MailstoreError(
+                    error_pb2.ERROR_REASON_NODE_EXISTS,
+                    f"node {existing.id} is a full node, which cannot become a witness",
+                )
             return meta_pb2.MetaReply(node=existing)
         _reject_duplicate(existing, "name", request.name)
         _reject_duplicate(existing, "address", request.address)
@@ -78,6 +86,7 @@ def admit(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> me
         state=_ACTIVE,
         weight_milli=request.weight_milli or 1_000,
         version=request.version,
+        witness=witness,
     )
     head.next_node_id += 1
     head.epoch += 1
@@ -126,6 +135,16 @@ def change_state(
     record.node.state = state
     edit_head(transaction).epoch += 1
     return record.node
+
+
+def promote(transaction: Transaction, number: int) -> None:
+    """Make a witness node a full node. Its existing replicas remain witnesses until replaced."""
+    if not read(transaction, number).witness:
+        raise bad_field_error(f"promote.node_id: node {number} is not a witness")
+    record = transaction.edit(keys.cluster_node(number), meta_pb2.MetaNodeRecord)
+    assert record is not None
+    record.node.witness = False
+    edit_head(transaction).epoch += 1
 
 
 def _check_empty(transaction: Transaction, number: int) -> None:

@@ -23,7 +23,7 @@ def spread_leaders(
     kept, unless their node may not lead or a change is needed to bring each node to its share of
     leaders, rounded up or down.
     """
-    leading = {node.id for node in nodes if node.can_accept}
+    leading = {node.id for node in nodes if node.can_accept and not node.witness}
     balancer = _LeaderBalancer(placement, {node: shares[node] for node in sorted(leading)})
     for shard in placement:
         balancer.choose(shard, current.get(shard, ()))
@@ -59,7 +59,7 @@ class _LeaderBalancer:
         chosen = self._placement[shard]
         eligible = [node for node in chosen if node in self._led]
         if not eligible:
-            self.leader[shard] = chosen[0]  # All its nodes are draining, but it needs a leader.
+            self.leader[shard] = chosen[0]  # All its full nodes are draining, but one must lead.
             return
         keeps_leader = current[:1] and current[0] in eligible
         leader = (

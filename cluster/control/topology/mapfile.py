@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import uuid
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import google_crc32c
@@ -18,9 +19,10 @@ from google.protobuf import json_format
 from mailraft.cluster import textfile
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.control.topology.placement import place
+from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN, select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.errors import MapFileError, TooOldError
-from mailraft.node.common.interfaces import META_GROUP, get_node_number, replica_id
+from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness, replica_id
 from mailraft.node.engine.files.watermark import sync_path
 from mailraft.router.core.ring import divide_slots
 from mailraft.v1 import cluster_pb2
@@ -49,7 +51,9 @@ def make(
     if not 1 <= shards <= SHARDS_MAX:
         raise MapFileError(f"the number of shards must be from 1 to {SHARDS_MAX}, not {shards}")
     numbers = range(1, shards + 1)
-    placement = _place_replicas(nodes, numbers, REPLICATION)
+    candidates = [PlacementNode.from_proto(node) for node in nodes]
+    _check_witness_hosts(candidates)
+    placement = _place_replicas(select_shard_nodes(candidates, REPLICATION), numbers, REPLICATION)
     cluster_map = cluster_pb2.ClusterMap(
         cluster_id=cluster_id or str(uuid.uuid4()),
         epoch=FIRST_EPOCH,
@@ -72,19 +76,36 @@ def add_meta(cluster_map: cluster_pb2.ClusterMap) -> None:
     """
     if cluster_map.HasField("meta"):
         return
-    [replicas] = _place_replicas(cluster_map.nodes, [META_GROUP], META_REPLICATION).values()
+    # A witness node holds a full replica of the meta group.
+    nodes = [replace(PlacementNode.from_proto(node), witness=False) for node in cluster_map.nodes]
+    [replicas] = _place_replicas(nodes, [META_GROUP], META_REPLICATION).values()
     cluster_map.meta.configuration_version = 1
     cluster_map.meta.replicas.extend(replicas)
 
 
+def _check_witness_hosts(nodes: Sequence[PlacementNode]) -> None:
+    """Raise MapFileError if the witnesses of a new cluster could not protect it from a failure."""
+    full_hosts = {node.host_key for node in nodes if not node.witness}
+    for node in nodes:
+        if node.witness and len(full_hosts) < FULL_VOTERS_MIN:
+            raise MapFileError(
+                f"a cluster with a witness needs full nodes on at least {FULL_VOTERS_MIN} hosts, "
+                f"not {len(full_hosts)}"
+            )
+        if node.witness and node.host_key in full_hosts:
+            raise MapFileError(
+                f"witness {node.id} needs a host of its own, but {node.host} has a full node"
+            )
+
+
 def _place_replicas(
-    nodes: Iterable[cluster_pb2.Node], groups: Iterable[int], replication: int
+    candidates: Sequence[PlacementNode], groups: Iterable[int], replication: int
 ) -> dict[int, list[cluster_pb2.Replica]]:
     """Place the initial replicas of each group, preferred leader first.
 
     With fewer hosts than `replication`, each group gets one replica per host.
     """
-    candidates = [PlacementNode.from_proto(node) for node in nodes]
+    witnesses = {node.id for node in candidates if node.witness}
     hosts = {node.host_key for node in candidates if node.can_hold}
     try:
         placement = place(candidates, groups, max(1, min(replication, len(hosts))))
@@ -93,7 +114,10 @@ def _place_replicas(
     return {
         group: [
             cluster_pb2.Replica(
-                replica_id=replica_id(node, FIRST_INCARNATION), node_id=node, role=_VOTER
+                replica_id=replica_id(node, FIRST_INCARNATION, witness=node in witnesses),
+                node_id=node,
+                role=_VOTER,
+                witness=node in witnesses,
             )
             for node in chosen
         ]
@@ -251,6 +275,11 @@ def _check_replicas(shard: cluster_pb2.Shard, nodes: set[int]) -> None:
         if replica.node_id not in nodes:
             raise MapFileError(
                 f"shard {shard.id} has a replica on the unknown node {replica.node_id}"
+            )
+        if replica.witness != is_witness(replica.replica_id):
+            raise MapFileError(
+                f"the witness field of replica {replica.replica_id} of shard {shard.id} "
+                "contradicts its id"
             )
         if get_node_number(replica.replica_id) != replica.node_id:
             raise MapFileError(

@@ -32,7 +32,8 @@ class ReplicaMove:
 
     The replica on `add` becomes a voter before the one on `remove` is removed.
 
-    One of the two is None if the replication factor changes.
+    One of the two is None if the replication factor changes. They are equal if a promoted node
+    replaces its witness with a full replica.
     """
 
     shard: int
@@ -302,10 +303,7 @@ def _iter_moves(
         # another through valid sets only, so the best pair never violates the rules.
         add, remove = min(
             itertools.product(adds, removes),
-            key=lambda pair: (
-                _count_collisions([pair[0], *(node for node in holders if node != pair[1])], nodes),
-                pair[1] in nodes,
-            ),
+            key=lambda pair: _rank_exchange(*pair, holders, nodes),
         )
         holders[holders.index(remove)] = add
         adds.remove(add)
@@ -315,6 +313,15 @@ def _iter_moves(
         yield ReplicaMove(shard, add, None)
     for remove in removes:
         yield ReplicaMove(shard, None, remove)
+
+
+def _rank_exchange(
+    add: int, remove: int, holders: Sequence[int], nodes: Mapping[int, PlacementNode]
+) -> tuple[int, bool, int, bool]:
+    """Return the sort key of a move. A witness preferably replaces a witness, and vice versa."""
+    hosts, zones = _count_collisions([add, *(node for node in holders if node != remove)], nodes)
+    changes_kind = nodes[add].witness != (remove in nodes and nodes[remove].witness)
+    return hosts, changes_kind, zones, remove in nodes
 
 
 def _count_collisions(

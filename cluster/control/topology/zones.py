@@ -35,12 +35,13 @@ class PlacementNode:
     host: str = ""
     weight_milli: int = WEIGHT_SHARE_MILLI
     state: cluster_pb2.NodeState.ValueType = cluster_pb2.NODE_STATE_ACTIVE
+    witness: bool = False
 
     @classmethod
     def from_proto(cls, node: cluster_pb2.Node) -> PlacementNode:
         """Convert a node of the cluster map. A node without a state, as in 0.1.0, is active."""
         state = node.state or cluster_pb2.NODE_STATE_ACTIVE
-        return cls(node.id, node.zone, node.host, node.weight_milli, state)
+        return cls(node.id, node.zone, node.host, node.weight_milli, state, node.witness)
 
     @property
     def host_key(self) -> str:

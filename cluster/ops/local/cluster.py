@@ -76,7 +76,7 @@ class LocalOptions:
     """The options of a LocalCluster.
 
     Attributes:
-        nodes: The number of nodes. None uses the existing cluster's number, or the default.
+        nodes: The number of full nodes. None uses the existing cluster's number, or the default.
         shards: The number of shards. None uses the existing cluster's number, or the default.
         port: The router's port; the nodes use the following ones. 0 picks free ports. A port that
             is in use is replaced by a free one.
@@ -89,6 +89,8 @@ class LocalOptions:
         sieve_port: The gateway's ManageSieve port; 0 picks a free one, and None disables it.
         smtp_relay: The SMTP server to which the gateway submits outgoing mail, if any.
         pop3_port: The gateway's POP3 port; 0 picks a free one, and None disables it.
+        witnesses: The number of witness nodes, which are numbered after the full nodes. None uses
+            the existing cluster's number, or 0.
     """
 
     nodes: int | None = None
@@ -102,6 +104,7 @@ class LocalOptions:
     sieve_port: int | None = None
     smtp_relay: str = ""
     pop3_port: int | None = None
+    witnesses: int | None = None
 
 
 class LocalCluster:
@@ -144,6 +147,11 @@ class LocalCluster:
     def nodes(self) -> list[int]:
         """The numbers of all nodes that have not been removed from the cluster."""
         return [node.id for node in self.map.nodes if node.state != _REMOVED]
+
+    @property
+    def witnesses(self) -> list[int]:
+        """The numbers of those `nodes` that are witnesses."""
+        return [node.id for node in self.map.nodes if node.state != _REMOVED and node.witness]
 
     @property
     def left_out(self) -> list[int]:
@@ -291,14 +299,14 @@ class LocalCluster:
         child.start()
         self._write_run_file()
 
-    async def grow(self, *, zone: str = "", host: str = "") -> int:
+    async def grow(self, *, zone: str = "", host: str = "", witness: bool = False) -> int:
         """Add a node to the cluster, start it, and return its number.
 
         It holds no replicas until a rebalance.
         """
         number = max(node.id for node in self.map.nodes) + 1
         [port] = ports.choose(1, in_use=self._list_used_ports())
-        new_node = _build_node(number, port)
+        new_node = _build_node(number, port, witness=witness)
         new_node.zone, new_node.host = zone, host
         self._create_node_directory(number)
         async with AdminClient(self.router_address, self.credentials()) as operator:
@@ -456,13 +464,18 @@ class LocalCluster:
                 )
         else:
             first = options.port + 1 if options.port else 0
-            count = options.nodes or DEFAULT_NODES
+            witnesses = options.witnesses or 0
+            full_count = options.nodes or DEFAULT_NODES - bool(witnesses)
+            count = full_count + witnesses
             if not 1 <= count <= NODES_MAX:
                 raise ClusterError(f"a local cluster can have 1 to {NODES_MAX} nodes, not {count}")
             fixed_ports = list(range(first, first + count)) if first else []
             fixed_ports = ports.choose(count, preferred=fixed_ports, in_use=[options.port])
             self.map = mapfile.make(
-                [_build_node(number, port) for number, port in enumerate(fixed_ports, 1)],
+                [
+                    _build_node(number, port, witness=number > full_count)
+                    for number, port in enumerate(fixed_ports, 1)
+                ],
                 options.shards or DEFAULT_SHARDS,
             )
             for number in self.nodes:
@@ -498,7 +511,8 @@ class LocalCluster:
 
     def _check_shape(self) -> None:
         requested = (
-            ("nodes", self.options.nodes, len(self.nodes)),
+            ("nodes", self.options.nodes, len(self.nodes) - len(self.witnesses)),
+            ("witnesses", self.options.witnesses, len(self.witnesses)),
             ("shards", self.options.shards, len(self.map.shards)),
         )
         for option, number, actual in requested:
@@ -628,13 +642,14 @@ class LocalCluster:
 _REMOVED = cluster_pb2.NODE_STATE_REMOVED
 
 
-def _build_node(number: int, port: int) -> cluster_pb2.Node:
+def _build_node(number: int, port: int, *, witness: bool = False) -> cluster_pb2.Node:
     return cluster_pb2.Node(
         id=number,
         name=f"n{number}",
         address=f"{ports.LOOPBACK}:{port}",
         state=cluster_pb2.NODE_STATE_ACTIVE,
         weight_milli=WEIGHT_SHARE_MILLI,
+        witness=witness,
     )
 
 

@@ -300,22 +300,28 @@ class Replica(_message.Message):
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
+    WITNESS_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.int
     """Identifies one incarnation of a replica. A replica that is removed and later created again on
     the same node has a different ID.
     """
     node_id: _builtins.int
     role: Global___ReplicaRole.ValueType
+    witness: _builtins.bool
+    """True if the replica stores only the Raft log. It serves no requests, so clients must not send
+    it any. A replica never changes between being a witness and being a full replica.
+    """
     def __init__(
         self,
         *,
         replica_id: _builtins.int = ...,
         node_id: _builtins.int = ...,
         role: Global___ReplicaRole.ValueType = ...,
+        witness: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "replica_id", b"replica_id", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "replica_id", b"replica_id", "role", b"role", "witness", b"witness"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -362,6 +368,7 @@ class Node(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     WEIGHT_MILLI_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    WITNESS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The node's ID, which is never 0 and never reused."""
     name: _builtins.str
@@ -378,6 +385,8 @@ class Node(_message.Message):
     """The node's share of replicas relative to other nodes, in thousandths. 1,000 is one share."""
     version: _builtins.str
     """The release that the node runs."""
+    witness: _builtins.bool
+    """True if the node's new replicas of mail shards are witnesses. Requires feature level 4."""
     def __init__(
         self,
         *,
@@ -389,10 +398,11 @@ class Node(_message.Message):
         state: Global___NodeState.ValueType = ...,
         weight_milli: _builtins.int = ...,
         version: _builtins.str = ...,
+        witness: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "host", b"host", "id", b"id", "name", b"name", "state", b"state", "version", b"version", "weight_milli", b"weight_milli", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "host", b"host", "id", b"id", "name", b"name", "state", b"state", "version", b"version", "weight_milli", b"weight_milli", "witness", b"witness", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -230,6 +230,7 @@ class JobSpec(_message.Message):
     RESTORE_FIELD_NUMBER: _builtins.int
     VERIFY_FIELD_NUMBER: _builtins.int
     REBALANCE_FIELD_NUMBER: _builtins.int
+    PROMOTE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def move(self) -> Global___MoveSpec: ...
     @_builtins.property
@@ -244,6 +245,8 @@ class JobSpec(_message.Message):
     def verify(self) -> Global___VerifySpec: ...
     @_builtins.property
     def rebalance(self) -> Global___RebalanceSpec: ...
+    @_builtins.property
+    def promote(self) -> Global___PromoteSpec: ...
     def __init__(
         self,
         *,
@@ -254,12 +257,13 @@ class JobSpec(_message.Message):
         restore: Global___RestoreSpec | None = ...,
         verify: Global___VerifySpec | None = ...,
         rebalance: Global___RebalanceSpec | None = ...,
+        promote: Global___PromoteSpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "verify", b"verify"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "promote", b"promote", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "verify", b"verify"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "verify", b"verify"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "promote", b"promote", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_spec: _TypeAlias = _typing.Literal["move", "drain", "decommission", "backup", "restore", "verify", "rebalance"]  # noqa: Y015
+    _WhichOneofReturnType_spec: _TypeAlias = _typing.Literal["move", "drain", "decommission", "backup", "restore", "verify", "rebalance", "promote"]  # noqa: Y015
     _WhichOneofArgType_spec: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_spec) -> _WhichOneofReturnType_spec | None: ...
 
@@ -279,7 +283,9 @@ class MoveSpec(_message.Message):
     shard: _builtins.int
     from_node_id: _builtins.int
     to_node_id: _builtins.int
-    """The destination node. 0 lets the placement algorithm choose."""
+    """The destination node. 0 lets the placement algorithm choose. It equals from_node_id if a
+    promoted node replaces its witness with a full replica, in which case the witness leaves first.
+    """
     def __init__(
         self,
         *,
@@ -338,6 +344,29 @@ class DecommissionSpec(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DecommissionSpec: _TypeAlias = DecommissionSpec  # noqa: Y015
+
+@_typing.final
+class PromoteSpec(_message.Message):
+    """Makes a witness node a full node, and replaces each of its witnesses with a full replica. If the
+    job is cancelled, the node remains a full node, and a rebalance replaces the remaining witnesses.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromoteSpec: _TypeAlias = PromoteSpec  # noqa: Y015
 
 @_typing.final
 class BackupSpec(_message.Message):
