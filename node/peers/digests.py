@@ -195,6 +195,8 @@ class DigestExchange:
         leader = local_replica.leadership.leader
         comparison = compare(digests, voters=configuration.voters, leader=leader)
         before = self.differing(group) & self._members(group)
+        # A witness has no digest to agree with, so it is cleared as soon as it serves again.
+        before -= set(filter(is_witness, digests))
         differing = frozenset(quarantined)
         if comparison is None:
             differing |= before - {local_replica.replica}

@@ -13,7 +13,7 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.ops.local import ports
-from mailraft.node.common.interfaces import ApplyResult, Effect, Entry, Put
+from mailraft.node.common.interfaces import WITNESS_BIT, ApplyResult, Effect, Entry, Put
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.store import Store
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
@@ -26,10 +26,15 @@ CAUGHT_UP_S = 20.0
 
 
 class ThreeNodes:
-    """A cluster of three in-process nodes with one shard."""
+    """A cluster of three in-process nodes with one shard. With `witness`, n3 is a witness."""
 
     def __init__(
-        self, directory: Path, settings: RaftSettings | None = None, *, slow_call_ms: int = 0
+        self,
+        directory: Path,
+        settings: RaftSettings | None = None,
+        *,
+        slow_call_ms: int = 0,
+        witness: bool = False,
     ) -> None:
         self._directory, self._settings = directory, settings or RaftSettings()
         self._slow_call_ms = slow_call_ms
@@ -41,6 +46,9 @@ class ThreeNodes:
         ]
         self.map = mapfile.make(nodes, 1)
         self.map.ClearField("meta")  # a static map, without a meta group
+        for replica in self.map.shards[0].replicas:
+            if witness and replica.node_id == 3:
+                replica.replica_id |= WITNESS_BIT
         # A node without an entry has no peer port, and receives its Raft messages over gRPC.
         self.peer_addresses = {node.id: f"{ports.LOOPBACK}:0" for node in nodes}
         self.running: dict[int, NodeServer] = {}
@@ -76,7 +84,7 @@ class ThreeNodes:
     def leader(self) -> int:
         """The number of the node that leads the shard, or 0 if there is no leader."""
         for number, node in self.running.items():
-            if next(iter(node.replicas())).leadership.leading:
+            if any(replica.leadership.leading for replica in node.replicas()):
                 return number
         return 0
 
