@@ -160,6 +160,8 @@ class Progress:
     read_s: float = -math.inf  # The time at which the follower was last sent a read index.
     last_prev_index: int = 0  # The prev_log_index of the last append.
     awaits_snapshot: bool = False  # The next entry that the follower needs has been compacted.
+    # The same condition as seen by a witness, which has no snapshot and keeps probing instead.
+    is_behind_witness: bool = False
 
     def reset(self) -> None:
         self.probing, self.waiting_since, self.awaits_snapshot = True, None, False
@@ -173,7 +175,7 @@ class Progress:
             self.waiting_since = environment.now
 
     def on_acknowledged(self, index: int) -> None:
-        self.probing = False
+        self.probing = self.is_behind_witness = False
         while self.in_flight and self.in_flight[0][0] <= index:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
         self.waiting_since = environment.now if self.in_flight else None
@@ -255,6 +257,7 @@ class ProgressTracker:
             if progress.awaits_snapshot and (raft.is_witness or sender in raft.witnesses):
                 # A witness neither sends nor receives snapshots, so probe again after a pause.
                 progress.awaits_snapshot, progress.waiting_since = False, environment.now
+                progress.is_behind_witness = raft.is_witness
             first = self._find_first_unproven_index(sender)
             raft.next_index[sender] = max(first, min(reply.retry_index, before))
             raft.append_pending = True

@@ -45,11 +45,13 @@ class LeadershipTransfer:
             return
         eligible = [node for node in self._followers.transfer_targets() if target in (0, node.id)]
         if eligible:
-            self._wait_until_s = environment.now + self._raft.settings.election_timeout_min_s
-            self._active = _ActiveTransfer(
-                self._followers.find_most_up_to_date(eligible), self._wait_until_s
-            )
-            self._raft.append_pending = True
+            self.begin_with(self._followers.find_most_up_to_date(eligible))
+
+    def begin_with(self, target: RaftNode) -> None:
+        """Start transferring this replica's leadership to a voter that the caller has chosen."""
+        self._wait_until_s = environment.now + self._raft.settings.election_timeout_min_s
+        self._active = _ActiveTransfer(target, self._wait_until_s)
+        self._raft.append_pending = True
 
     def begin_if_idle(self) -> None:
         """Start a leadership transfer to any eligible voter, unless one is already in progress."""

@@ -54,12 +54,14 @@ class Witness:
         if self._transfers.pending:
             return
         active = self._followers.list_recently_active()
+        voters = [node for node in self._followers.transfer_targets() if node in active]
+        if voters and all(self._followers.progress(node).is_behind_witness for node in voters):
+            # They need entries that this witness has skipped, and another witness may have them.
+            voters = [node for node in raft.voters if node in raft.witnesses & active]
         targets = [
-            node
-            for node in self._followers.transfer_targets()
-            if node in active and raft.match_index[node] == raft.journal.last_index
+            node for node in voters if raft.get_durable_index(node) == raft.journal.last_index
         ]
         if targets:
             # A voter that did not take over, perhaps because its disk hangs, is tried last.
             self._last_target = min(targets, key=lambda node: node == self._last_target)
-            self._transfers.begin(self._last_target.id)
+            self._transfers.begin_with(self._last_target)

@@ -298,7 +298,12 @@ class RocksBackend:
                 return
             try:
                 for name in keys.COLUMN_FAMILIES:
-                    _compact(self._families[name], BottommostLevelCompaction.force_optimized())
+                    family = self._families[name]
+                    # The new tables are written before the old ones are deleted. Blob files are
+                    # not copied, because their garbage collection is disabled.
+                    size_bytes = family.property_int_value("rocksdb.total-sst-files-size") or 0
+                    if size_bytes <= self.usage().free_bytes // 2:
+                        _compact(family, BottommostLevelCompaction.force_optimized())
             except Exception as error:
                 raise self._on_write_error("compact", error) from error
 

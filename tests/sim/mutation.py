@@ -89,6 +89,13 @@ MUTANTS = (
     ),
     COMMIT_BEFORE_OWN_FLUSH,
     Mutant(
+        "commit while stepping down",
+        """raft
+        - or self._led_before_tick:
+        + or False:""",
+        witnesses.witness_commits_nothing_when_it_steps_down,
+    ),
+    Mutant(
         "count votes twice",
         """election
         - if raft.is_majority(self._votes | {raft.replica}):
@@ -493,7 +500,7 @@ MUTANTS = (
     Mutant(
         "a witness keeps its leadership",
         """witness
-        - self._transfers.begin(self._last_target.id)
+        - self._transfers.begin_with(self._last_target)
         + pass""",
         witnesses.witness_hands_over_its_log,
     ),
@@ -503,6 +510,13 @@ MUTANTS = (
         - node == self._last_target
         + 0""",
         witnesses.witness_tries_another_target,
+    ),
+    Mutant(
+        "a witness blocks a better one",
+        """replication
+        - progress.is_behind_witness = raft.is_witness
+        + pass""",
+        witnesses.witness_defers_to_one_with_more_entries,
     ),
     Mutant(
         "a needed witness waits",

@@ -250,8 +250,8 @@ def witness_keeps_entries_for_a_rejoining_replica() -> Scene:
     return scene
 
 
-def witness_is_replaced_beside_a_lagging_replica() -> Scene:
-    """The old witness is not removed while it has the second copy of entries that n4 skipped."""
+def _add_witness_beside_a_lagging_replica() -> Scene:
+    """Return a scene in which n2 lacks entries that the new witness n4 has skipped."""
     scene = _start(SMALL, spares=1, witnesses=(3, 4))
     _write(scene, 8, 3)
     scene.change(1, [1, 2, 3], [4])
@@ -259,6 +259,34 @@ def witness_is_replaced_beside_a_lagging_replica() -> Scene:
     scene.change(1, [1, 2, 3, 4])
     scene.settle(1, 3, 4)
     expect(scene.voters(4) == [1, 2, 3, 4], "progress: the new witness is promoted")
+    return scene
+
+
+def witness_defers_to_one_with_more_entries() -> Scene:
+    """A witness that has skipped what the full replica needs lets the other witness lead."""
+    scene = _add_witness_beside_a_lagging_replica()
+    scene.drop(1, 2)
+    scene.elect(4, 2, 3)
+    scene.run_for(1.0, 2, 3, 4)
+    expect(scene.status(2).leading, "progress: n2 takes over by way of n3")
+    expect(scene.values(2) == scene.values(1), "nothing acknowledged lost: n2 has every value")
+    return scene
+
+
+def witness_commits_nothing_when_it_steps_down() -> Scene:
+    """A witness that loses its quorum does not take its own first entry for committed."""
+    scene = Scene(3, witnesses=(3,))
+    scene.elect(3)
+    scene.drop(3)
+    scene.run_for(0.7, 3)
+    expect(not scene.status(3).leading, "progress: the witness steps down")
+    expect(scene.status(3).commit_index == 1, "durable majority: one copy counts as committed")
+    return scene
+
+
+def witness_is_replaced_beside_a_lagging_replica() -> Scene:
+    """The old witness is not removed while it has the second copy of entries that n4 skipped."""
+    scene = _add_witness_beside_a_lagging_replica()
     removal = scene.change(1, [1, 2, 4])
     scene.settle(1, 3, 4)
     _check_copies(scene)
@@ -307,6 +335,8 @@ WITNESS_SCENARIOS: tuple[Scenario, ...] = (
     rebuilt_witness_waits_for_both_full_replicas,
     witness_keeps_entries_for_a_rejoining_replica,
     witness_is_replaced_beside_a_lagging_replica,
+    witness_defers_to_one_with_more_entries,
+    witness_commits_nothing_when_it_steps_down,
     witness_needs_two_full_voters,
     witness_is_no_transfer_target,
 )

@@ -65,11 +65,13 @@ def is_settled(nodes: ThreeNodes) -> bool:
 
 
 def count_blob_bytes(nodes: ThreeNodes) -> int:
+    """Return the size of the files in which the witness stores bodies."""
     sizes = nodes.store(WITNESS).statistics(["rocksdb.total-blob-file-size"])
     return sizes["rocksdb.total-blob-file-size"][keys.BODY]
 
 
 async def count_messages(mail: AsyncClient, consistency: Consistency) -> int:
+    """Return how many messages of alice a read at the given level sees."""
     return len([each async for each in mail.iter_messages("alice", consistency=consistency)])
 
 
