@@ -1,0 +1,106 @@
+"""Runs SeaweedFS on loopback as the S3 server of a test."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from mailraft.cluster.ops.local import ports
+from mailraft.wire.aws_config import load_aws_config
+from mailraft.wire.object_storage import BucketUnavailableError, S3Bucket
+
+# .ci/run installs SeaweedFS here.
+INSTALLED = Path(__file__).parents[2] / "build/seaweedfs/bin/weed"
+ACCESS_KEY, SECRET_KEY, BUCKET = "test-access-key", "test-secret-key", "backups"
+START_DEADLINE_S = 120
+_COMPONENTS = ("master", "volume", "filer", "s3")
+
+
+def use_endpoint(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
+    """Replace the user's AWS configuration, so that S3 requests go only to a loopback port."""
+    for name in [each for each in os.environ if each.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    for name, value in {
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
+        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "NO_PROXY": "127.0.0.1",
+    }.items():
+        monkeypatch.setenv(name, value)
+
+
+class SeaweedFs:
+    """One SeaweedFS process, which keeps its data across restarts."""
+
+    def __init__(self, program: str, directory: Path) -> None:
+        self._directory = directory
+        self._ports = ports.choose(2 * len(_COMPONENTS))
+        self.port = self._ports[_COMPONENTS.index("s3")]
+        directory.mkdir()
+        credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
+        identity = {"name": "test", "credentials": credentials, "actions": ["Admin"]}
+        (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        self._command = [
+            *(program, "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
+            *("-master.telemetry=false", "-master.volumeSizeLimitMB=256"),
+            *("-volume.max=100", "-volume.minFreeSpace=0"),
+            *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"),
+            *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),
+        ]
+        for number, name in enumerate(_COMPONENTS):
+            http, grpc = self._ports[number :: len(_COMPONENTS)]
+            self._command += [f"-{name}.port={http}", f"-{name}.port.grpc={grpc}"]
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """Start the server, and wait until it stores objects. The first write creates the bucket."""
+        log = self._directory / "weed.log"
+        with log.open("ab") as file:
+            self._process = subprocess.Popen(
+                self._command, cwd=self._directory, stdout=file, stderr=subprocess.STDOUT
+            )
+        deadline_s = time.monotonic() + START_DEADLINE_S
+        while self._process.poll() is None and time.monotonic() < deadline_s:
+            if ports.accepts(self.port):
+                with suppress(BucketUnavailableError):
+                    self.open("probe").put("ready", b"ready")
+                    return
+            time.sleep(0.1)
+        raise AssertionError(f"SeaweedFS did not start:\n{log.read_text()[-2000:]}")
+
+    def kill(self) -> None:
+        """Kill the server with SIGKILL, and remove the sockets that it leaves behind."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+        for name, port in zip(_COMPONENTS, self._ports[len(_COMPONENTS) :], strict=True):
+            Path(f"/tmp/seaweedfs-{name}-grpc-{port}.sock").unlink(missing_ok=True)
+
+    def open(self, prefix: str) -> S3Bucket:
+        return S3Bucket(f"s3://{BUCKET}/{prefix}", load_aws_config(os.environ))
+
+
+@contextmanager
+def run_seaweedfs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SeaweedFs]:
+    """Run a server and point the AWS environment at it, or skip the test if there is none."""
+    program = os.environ.get("MAILRAFT_WEED") or shutil.which("weed") or shutil.which(INSTALLED)
+    if program is None:
+        pytest.skip("SeaweedFS is not installed: put weed on PATH, or set MAILRAFT_WEED")
+    server = SeaweedFs(program, directory)
+    use_endpoint(monkeypatch, server.port)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.kill()

@@ -1,0 +1,151 @@
+"""The key file, and the authenticated encryption of files with its keys (docs/decisions/0042).
+
+Files use the STREAM construction with AES-256-GCM. HKDF-SHA256 derives a key for each file from a
+random salt and the file's name. Each segment is encrypted separately, with its number and a flag
+for the last segment as the nonce, so segments cannot be reordered or removed.
+
+    header    magic (12 bytes), format (1), key ID (8), salt (32), CRC-32 of these fields (4)
+    segments  65,536 bytes of ciphertext (fewer in the last segment) and a tag (16)
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import secrets
+import struct
+import zlib
+from dataclasses import dataclass, field
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+MAGIC, FORMAT = b"mailraft-enc", 1
+SEGMENT_BYTES = 64 * 1024
+_KEY_BYTES, _SALT_BYTES, _TAG_BYTES = 32, 32, 16
+_FIELDS = struct.Struct(f">{len(MAGIC)}sB8s{_SALT_BYTES}s")
+HEADER_BYTES = _FIELDS.size + 4
+_KEY_FILE_COMMENT = (
+    "# mailraft encryption keys, one per line. The last key encrypts new files.\n"
+    "# Keep a copy of this file in a safe place: without it, nothing can be decrypted.\n"
+)
+
+
+class UnknownKeyError(Exception):
+    """A file was encrypted with a key that is not in the key ring."""
+
+    def __init__(self, key_id: str) -> None:
+        super().__init__(f"the key {key_id} is missing")
+        self.key_id = key_id
+
+
+class DecryptionError(Exception):
+    """A file is not encrypted, or it was changed or renamed after its encryption."""
+
+
+class NewerEncryptionError(Exception):
+    """A file was encrypted in the format of a later release."""
+
+
+@dataclass(frozen=True, slots=True)
+class EncryptionKey:
+    secret: bytes = field(repr=False)
+
+    @classmethod
+    def generate(cls) -> EncryptionKey:
+        return cls(secrets.token_bytes(_KEY_BYTES))
+
+    @property
+    def id(self) -> str:
+        """A fingerprint of the key, which distinguishes a wrong key from a damaged file."""
+        return hmac.digest(self.secret, b"mailraft key id", "sha256")[:8].hex()
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRing:
+    """The keys of a key file, oldest first."""
+
+    keys: tuple[EncryptionKey, ...]
+
+    @classmethod
+    def parse(cls, content: bytes) -> KeyRing:
+        """Parse a key file. Raises ValueError, whose message quotes nothing from the file."""
+        keys = []
+        for number, line in enumerate(content.splitlines(), 1):
+            words = line.partition(b"#")[0].split()
+            if not words:
+                continue
+            try:
+                key = EncryptionKey(base64.b64decode(words[-1], validate=True))
+            except ValueError:
+                key = EncryptionKey(b"")
+            if len(key.secret) != _KEY_BYTES or words[:-1] != [key.id.encode()]:
+                raise ValueError(f"line {number} is not a key ID followed by its key")
+            keys.append(key)
+        if not keys:
+            raise ValueError("it contains no key")
+        return cls(tuple(keys))
+
+    def encode(self) -> bytes:
+        lines = (f"{key.id} {base64.b64encode(key.secret).decode()}\n" for key in self.keys)
+        return (_KEY_FILE_COMMENT + "".join(lines)).encode()
+
+    @property
+    def current(self) -> EncryptionKey:
+        """The key that encrypts new files."""
+        return self.keys[-1]
+
+    def encrypt(self, name: str, data: bytes) -> bytes:
+        """Encrypt the contents of the file `name` with the current key."""
+        key, salt = self.current, secrets.token_bytes(_SALT_BYTES)
+        fields = _FIELDS.pack(MAGIC, FORMAT, bytes.fromhex(key.id), salt)
+        header = fields + zlib.crc32(fields).to_bytes(4)
+        cipher = _derive_cipher(key, header, name)
+        segments = _split(memoryview(data), SEGMENT_BYTES)
+        return b"".join([header, *(cipher.encrypt(nonce, part, None) for nonce, part in segments)])
+
+    def decrypt(self, name: str, data: bytes) -> bytes:
+        """Authenticate and decrypt the file `name`.
+
+        Raises UnknownKeyError, DecryptionError or NewerEncryptionError.
+        """
+        key_id = read_key_id(data)
+        key = next((each for each in self.keys if each.id == key_id), None)
+        if key is None:
+            raise UnknownKeyError(key_id)
+        cipher = _derive_cipher(key, data[:HEADER_BYTES], name)
+        segments = _split(memoryview(data)[HEADER_BYTES:], SEGMENT_BYTES + _TAG_BYTES)
+        try:
+            return b"".join(cipher.decrypt(nonce, part, None) for nonce, part in segments)
+        except InvalidTag:
+            raise DecryptionError("it was changed or renamed after its encryption") from None
+
+
+def read_key_id(data: bytes) -> str:
+    """Return the key ID in a file's header. Raises DecryptionError or NewerEncryptionError."""
+    if not data.startswith(MAGIC):
+        raise DecryptionError("it is not encrypted")
+    fields = data[: _FIELDS.size]
+    # Without this checksum, a flipped bit in the key ID would be reported as a missing key.
+    if data[_FIELDS.size : HEADER_BYTES] != zlib.crc32(fields).to_bytes(4):
+        raise DecryptionError("its encryption header is corrupt")
+    _, format_version, key_id, _ = _FIELDS.unpack(fields)
+    if format_version != FORMAT:
+        raise NewerEncryptionError(f"it has encryption format {format_version}")
+    return bytes(key_id).hex()
+
+
+def _derive_cipher(key: EncryptionKey, header: bytes, name: str) -> AESGCM:
+    salt = _FIELDS.unpack_from(header)[-1]
+    return AESGCM(HKDF(SHA256(), _KEY_BYTES, salt, header + name.encode()).derive(key.secret))
+
+
+def _split(data: memoryview, size_bytes: int) -> list[tuple[bytes, memoryview]]:
+    """Return the nonce and the data of each segment. Empty data has one empty segment."""
+    starts = range(0, max(1, len(data)), size_bytes)
+    return [
+        (number.to_bytes(11) + bytes([start == starts[-1]]), data[start : start + size_bytes])
+        for number, start in enumerate(starts)
+    ]
