@@ -1,12 +1,22 @@
-"""Runs async functions with bounded concurrency, cancelling all on the first failure."""
+"""Runs functions with bounded concurrency, and keeps network waits off the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from mailraft.cluster.backup.format.store import BackupStore
 
 T = TypeVar("T")
+U = TypeVar("U")
+
+# The number of files that are read concurrently from a remote store.
+READ_AHEAD = 8
 
 
 async def run_concurrently(work: Iterable[Callable[[], Awaitable[T]]], limit: int) -> list[T]:
@@ -28,3 +38,46 @@ async def run_concurrently(work: Iterable[Callable[[], Awaitable[T]]], limit: in
             each.cancel()
         await asyncio.wait(workers)
     return results
+
+
+async def call_store(store: BackupStore, function: Callable[..., T], *arguments: object) -> T:
+    """Call a function that uses the store, in a thread if the store is remote."""
+    if not store.is_remote:
+        return function(*arguments)
+    call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+    try:
+        return await asyncio.shield(call)
+    except asyncio.CancelledError:
+        # A thread cannot be cancelled, and the caller's cleanup must not run concurrently with it.
+        while not call.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([call])
+        call.exception()  # The cancellation takes precedence over an error.
+        raise
+
+
+@asynccontextmanager
+async def enter_store(store: BackupStore, manager: AbstractContextManager[T]) -> AsyncIterator[T]:
+    """Enter and leave a context manager with `call_store`. It does not see the block's errors."""
+    stack = ExitStack()
+    try:
+        yield await call_store(store, stack.enter_context, manager)
+    finally:
+        await call_store(store, stack.close)
+
+
+def read_ahead(
+    store: BackupStore, read: Callable[[U], T], items: Iterable[U]
+) -> Generator[T, None, None]:
+    """Yield `read(item)` for each item in order, overlapping the requests to a remote store."""
+    if not store.is_remote:
+        yield from map(read, items)
+        return
+    pending = deque[Future[T]]()
+    with ThreadPoolExecutor(READ_AHEAD) as pool:
+        for item in items:
+            pending.append(pool.submit(read, item))
+            if len(pending) == READ_AHEAD:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()

@@ -7,7 +7,7 @@ import datetime as dt
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from importlib.metadata import version
@@ -15,17 +15,19 @@ from importlib.metadata import version
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from mailraft.cluster.backup.concurrency import run_concurrently
+from mailraft.cluster.backup.concurrency import call_store, enter_store, run_concurrently
 from mailraft.cluster.backup.format.chunks import ShardWriter
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import (
     BackupManifest,
     ShardBackup,
+    compute_tag,
     find_reusable_shard,
+    format_backups_prefix,
     list_backups,
 )
-from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.format.store import BackupReservation, BackupStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import admin_pb2, cluster_pb2
@@ -57,14 +59,20 @@ async def create(
 
     Raises StoreBusyError, DamagedBackupError, or MailraftError if a shard cannot be read.
     """
-    lock: AbstractContextManager[None] = nullcontext() if locked else store.lock()
-    with lock:
+    async with AsyncExitStack() as stack:
+        if not locked:
+            await stack.enter_async_context(enter_store(store, store.lock()))
         await nodes.refresh_map()
         cluster_id = nodes.map.cluster_id
-        earlier = list_backups(store, cluster_id)
-        parent = earlier[-1] if earlier and not full else None
+        earlier = await call_store(store, list_backups, store, cluster_id)
+        parent = None if full else await call_store(store, find_parent, store, earlier)
         began_ms = time.time_ns() // 1_000_000
-        shard = partial(_back_up_shard, nodes, store, parent, bytes_per_s, on_progress)
+        backup_id = generate_backup_id(began_ms)
+        name = format_backups_prefix(cluster_id) + backup_id
+        # A full backup reserves the newest one too, because that keeps the log which follows it.
+        reservation = BackupReservation(name, compute_tag(earlier[-1].name if earlier else ""))
+        await stack.enter_async_context(enter_store(store, store.reserve(reservation)))
+        shard = partial(_back_up_shard, nodes, store, name, parent, bytes_per_s, on_progress)
         results = await run_concurrently(
             (partial(shard, group) for group in nodes.groups), CONCURRENT
         )
@@ -76,7 +84,7 @@ async def create(
         for each in cluster_map.shards:
             each.configuration_version = versions.get(each.id, each.configuration_version)
         manifest = BackupManifest(
-            id=generate_backup_id(began_ms),
+            id=backup_id,
             cluster_id=cluster_id,
             release=version("mailraft"),
             began_ms=began_ms,
@@ -87,8 +95,16 @@ async def create(
             settings=MessageToDict(settings) if settings is not None else {},
             shards=tuple(each.shard for each in results),
         )
-        store.put(manifest.name, manifest.encode())
+        await call_store(store, store.put, manifest.name, manifest.encode())
         return manifest
+
+
+def find_parent(store: BackupStore, earlier: list[BackupManifest]) -> BackupManifest | None:
+    """Return the backup whose chunks a new one reuses, or None if the new one must be full.
+
+    Chunks are not reused across a key rotation, or the old key could never be retired.
+    """
+    return earlier[-1] if earlier and store.has_current_key(earlier[-1].name) else None
 
 
 def generate_backup_id(started_ms: int) -> str:
@@ -111,6 +127,7 @@ class _DivergedHistoryError(Exception):
 async def _back_up_shard(
     nodes: BackupNodeClient,
     store: BackupStore,
+    manifest_name: str,
     parent: BackupManifest | None,
     bytes_per_s: int,
     on_progress: ProgressCallback,
@@ -122,7 +139,14 @@ async def _back_up_shard(
     for attempt in range(ATTEMPTS):
         node = candidates[attempt % len(candidates)]
         read = partial(
-            _read_shard, nodes, node, group, store, bytes_per_s=bytes_per_s, on_progress=on_progress
+            _read_shard,
+            nodes,
+            node,
+            group,
+            store,
+            manifest_name,
+            bytes_per_s=bytes_per_s,
+            on_progress=on_progress,
         )
         try:
             async with nodes.read_locks[node]:
@@ -145,6 +169,7 @@ async def _read_shard(
     node: int,
     group: int,
     store: BackupStore,
+    manifest_name: str,
     parent: BackupManifest | None,
     *,
     bytes_per_s: int,
@@ -168,11 +193,10 @@ async def _read_shard(
         history = compute_history(read.applied.index, version)
         if base is not None and find_reusable_shard(parent, group, history) is None:
             raise _DivergedHistoryError
-        writer = ShardWriter(store, group, read.applied, base)
+        writer = ShardWriter(store, group, read.applied, base, manifest_name)
         async for family, rows in read.iter_rows():
-            for key, value in rows:
-                writer.add(family, key, value)
+            await call_store(store, writer.add_rows, family, rows)
             on_progress(sum(len(key) + len(value) for key, value in rows))
-        return _ShardResult(writer.finish(), writer.new_bytes, version)
+        return _ShardResult(await call_store(store, writer.finish), writer.new_bytes, version)
     finally:
         read.cancel()

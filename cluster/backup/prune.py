@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 from mailraft.cluster.backup.format.archive import (
     ArchivePosition,
     get_position,
+    iter_segments,
     list_segment_names,
-    read_segment,
 )
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
+from mailraft.cluster.backup.format.manifest import BackupManifest, compute_tag, list_backups
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 
@@ -31,18 +32,24 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
     """Remove everything except the newest `keep` backups, their chunks, and the log after the
     oldest.
 
-    At least one backup is kept. Raises StoreBusyError if the store is locked. Raises
-    DamagedBackupError, and removes nothing, if a manifest cannot be read, because its chunks are
-    then unknown.
+    At least one backup is kept, and so is everything that an unfinished backup needs.
+
+    Raises StoreBusyError if the store is locked. Raises
+    DamagedBackupError or BackupKeyError, and removes nothing, if a manifest cannot be read, because
+    its chunks are then unknown.
     """
     with store.lock():
+        # Reservations are read first, so a backup that completes now is seen in at least one form.
+        reservations = store.collect_reservations(dry_run=dry_run)
+        parents = {each.parent_tag for each in reservations}
+        unfinished = tuple(f"-{compute_tag(each.name)}" for each in reservations)
         all_backups = list_backups(store)  # Chunks are shared between clusters.
         own = [each for each in all_backups if each.cluster_id == cluster_id]
-        removed = own[: -max(1, keep)]
+        removed = [each for each in own[: -max(1, keep)] if compute_tag(each.name) not in parents]
         kept = [each for each in all_backups if each not in removed]
         sizes = dict(store.list("chunks/"))
         needed = {chunk.name for each in kept for chunk in each.chunks()}
-        chunks = [name for name in sizes if name not in needed]
+        chunks = [name for name in sizes if name not in needed and not name.endswith(unfinished)]
         segments = _find_obsolete_segments(
             store, cluster_id, [each for each in own if each not in removed]
         )
@@ -50,10 +57,13 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
         freed = sum(sizes[name] for name in chunks)
         freed += sum(manifest_sizes[name] for name in [*segments, *(each.name for each in removed)])
         if not dry_run:
+            # The plan is valid only if no backup began while it was made. After this check it
+            # stays valid, however late the deletions take effect.
+            store.confirm_lock()
             # Delete manifests first. If the prune is interrupted, the next one removes the orphaned
             # files.
-            for name in [*(each.name for each in removed), *segments, *chunks]:
-                store.delete(name)
+            store.delete(*(each.name for each in removed))
+            store.delete(*segments, *chunks)
     return PruneResult(
         tuple(each.id for each in removed),
         len(chunks),
@@ -77,17 +87,14 @@ def _find_obsolete_segments(
         for shard in kept[0].shards
     }
     obsolete = []
-    for name in list_segment_names(store, cluster_id)[:-1]:
-        try:
-            segment = read_segment(store, name)
-        except (DamagedBackupError, NotStoredError):
-            break
-        if not all(
-            _is_obsolete(shard, floor.get(shard.group, ArchivePosition(0)))
-            for shard in segment.shards
-        ):
-            break
-        obsolete.append(name)
+    with suppress(DamagedBackupError, NotStoredError):
+        for name, segment in iter_segments(store, list_segment_names(store, cluster_id)[:-1]):
+            if not all(
+                _is_obsolete(shard, floor.get(shard.group, ArchivePosition(0)))
+                for shard in segment.shards
+            ):
+                break
+            obsolete.append(name)
     return obsolete
 
 

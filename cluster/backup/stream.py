@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from mailraft.cluster.backup.concurrency import run_concurrently
+from mailraft.cluster.backup.concurrency import call_store, run_concurrently
 from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
-from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError
+from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, StoreUnavailableError
 from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.prune import prune
 from mailraft.internal.v1 import raft_pb2
@@ -81,6 +81,7 @@ class LogArchiver:
     _failed: dict[int, str] = field(default_factory=dict)
     _buffered_bytes: int = 0
     _last_write_s: float = 0.0
+    _newest_backup_ms: int = 0
 
     def __post_init__(self) -> None:
         self._archive = LogArchive(self.store, self.nodes.map.cluster_id)
@@ -90,25 +91,31 @@ class LogArchiver:
 
         Node errors are reported and retried.
 
-        Raises DamagedBackupError.
+        Raises DamagedBackupError or StoreUnavailableError.
         """
         await self.begin()
+        is_available = True
         try:
             while True:
                 start_s = time.monotonic()
                 await self.step()
                 await asyncio.sleep(max(0.0, start_s + self.poll_s - time.monotonic()))
+        except StoreUnavailableError:
+            # The next run reads the buffered entries from the nodes again.
+            is_available = False
+            raise
         finally:
-            self.flush()
+            if is_available:
+                await call_store(self.store, self.flush)
 
     async def begin(self) -> None:
         """Resume at the end of the archive or after the newest backup, taking a first backup if
         needed.
         """
-        self._archive.open()
+        await call_store(self.store, self._archive.open)
         self._positions = dict(self._archive.positions)
         self._last_write_s = time.monotonic()
-        manifests = list_backups(self.store, self.nodes.map.cluster_id)
+        manifests = await self._list_backups()
         # A shard that is not yet archived starts after the newest backup.
         for shard in manifests[-1].shards if manifests else ():
             self._positions.setdefault(shard.group, _get_backup_position(manifests[-1], shard))
@@ -138,11 +145,11 @@ class LogArchiver:
             self._buffer(group, reads[group])
         is_segment_due = time.monotonic() - self._last_write_s >= self.segment_s
         if is_segment_due or self._buffered_bytes >= SEGMENT_BYTES:
-            self.flush()
+            await call_store(self.store, self.flush)
         if forced or gaps:
-            self.flush()
+            await call_store(self.store, self.flush)
             await self._take_base_backup(FORCED if forced else GAP, forced | gaps)
-        elif self._is_backup_due():
+        elif await self._is_backup_due():
             await self._take_base_backup(SCHEDULED, set())
 
     def flush(self) -> None:
@@ -190,6 +197,9 @@ class LogArchiver:
 
     async def _take_base_backup(self, reason: str, groups: set[int]) -> None:
         """Take a base backup, and restart the archive of the given shards from its position."""
+        # The head file that is written below must not claim entries that are only buffered.
+        if self._buffered:
+            await call_store(self.store, self.flush)
         try:
             manifest = await self.take_backup()
         except (StoreBusyError, errors.MailraftError) as error:
@@ -199,21 +209,31 @@ class LogArchiver:
             return
         if reason == FORCED:
             # Record how far the previous history is complete, because the next head file will not.
-            self._archive.add({}, self._positions, force_segment=True)
+            await self._write_positions(force_segment=True)
         for group in groups:
             shard = manifest.shard(group)
             if shard is not None:
                 self._positions[group] = _get_backup_position(manifest, shard)
-        self._archive.add({}, self._positions, force_segment=bool(groups))
+        await self._write_positions(force_segment=bool(groups))
         self.on_backup(manifest, reason)
         if self.schedule.keep:
-            prune(self.store, manifest.cluster_id, self.schedule.keep)
+            await call_store(self.store, prune, self.store, manifest.cluster_id, self.schedule.keep)
 
-    def _is_backup_due(self) -> bool:
+    async def _write_positions(self, *, force_segment: bool) -> None:
+        add = partial(self._archive.add, {}, self._positions, force_segment=force_segment)
+        await call_store(self.store, add)
+
+    async def _list_backups(self) -> list[BackupManifest]:
+        return await call_store(self.store, list_backups, self.store, self.nodes.map.cluster_id)
+
+    async def _is_backup_due(self) -> bool:
         if not self.schedule.every_s:
             return False
-        newest = list_backups(self.store, self.nodes.map.cluster_id)[-1]
-        return time.time() - newest.began_ms / 1000 >= self.schedule.every_s
+        due_ms = (time.time() - self.schedule.every_s) * 1000
+        # This runs at every poll, so the manifests are read only when a backup seems to be due.
+        if self._newest_backup_ms <= due_ms:
+            self._newest_backup_ms = (await self._list_backups())[-1].began_ms
+        return self._newest_backup_ms <= due_ms
 
     def _compute_lag_s(self) -> float:
         oldest_ms = min((each.time_ms for each in self._positions.values()), default=0)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
+from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.chunks import ShardWriter
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, find_reusable_shard
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.node_client import LogRead
-from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1 import backup_service_pb2, command_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
@@ -164,6 +166,16 @@ class ShardNodes:
 
     def __init__(self, shard: BackedUpShard, now_ms: int = 0) -> None:
         self.shard, self.now_ms = shard, now_ms
+        self.read_locks = {1: asyncio.Lock()}
+
+    def list_replica_nodes(self, group: int, *, leader_first: bool) -> list[int]:
+        return [1]
+
+    def resolve_version(self, group: int, node: int, version: int) -> int:
+        return version
+
+    def read_shard(self, node: int, request: backup_service_pb2.ReadShardRequest) -> _ShardRead:
+        return _ShardRead(self.shard, request.bodies_above)
 
     async def refresh_map(self) -> None:
         """Do nothing, because the fake cluster map never changes."""
@@ -179,6 +191,28 @@ class ShardNodes:
             log_read.entries += map(entry_to_wire, entries)
             at = entries[-1].index
         return log_read
+
+
+class _ShardRead:
+    def __init__(self, shard: BackedUpShard, bodies_above: int) -> None:
+        source = shard.engine.snapshot(GROUP, bodies_above=bodies_above)
+        self.applied, self.configuration_version = source.applied, shard.configuration_version
+        self._packs = list(source.packs())
+
+    async def begin(self) -> None:
+        pass
+
+    async def iter_rows(self) -> AsyncIterator[tuple[int, list[tuple[bytes, bytes]]]]:
+        for pack in self._packs:
+            yield pack.family, decode_pack(pack)
+
+    def cancel(self) -> None:
+        pass
+
+
+def take_backup(shard: BackedUpShard, store: BackupStore, *, full: bool = False) -> BackupManifest:
+    """Run the code of `backup create` on the shard, outside an event loop."""
+    return asyncio.run(create(ShardNodes(shard), store, full=full))
 
 
 def delivery(account: str, raw: bytes, at_ms: int) -> command_pb2.Command:

@@ -7,12 +7,13 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 import zstandard
 from google.protobuf.message import DecodeError
 
+from mailraft.cluster.backup.concurrency import read_ahead
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import format_head_name, format_log_prefix
@@ -153,6 +154,11 @@ def read_segment(store: BackupStore, name: str) -> pb.LogSegment:
         )
     except (zstandard.ZstdError, DecodeError) as error:
         raise DamagedBackupError(f"{name}: {error}") from error
+
+
+def iter_segments(store: BackupStore, names: Iterable[str]) -> Iterator[tuple[str, pb.LogSegment]]:
+    """Yield each name with its segment. Raises DamagedBackupError or NotStoredError."""
+    return read_ahead(store, lambda name: (name, read_segment(store, name)), names)
 
 
 def get_position(shard: pb.ShardLog) -> ArchivePosition:

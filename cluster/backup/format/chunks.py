@@ -1,4 +1,4 @@
-"""Splits the rows of a shard into content-addressed chunk files, and reads them back.
+"""Splits the rows of a shard into chunk files, and reads them back.
 
 State rows are split at boundaries chosen by a hash of the key, so that an unchanged range of rows
 produces the same chunk in the next backup. Body rows are split by size, because they are reused by
@@ -10,12 +10,16 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
 
 import google_crc32c
 import zstandard
 
+from mailraft.cluster.backup.concurrency import read_ahead
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
-from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup
+from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup, generate_chunk_file
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
@@ -45,8 +49,15 @@ class ShardWriter:
     """
 
     def __init__(
-        self, store: BackupStore, group: int, applied: AppliedPosition, parent: ShardBackup | None
+        self,
+        store: BackupStore,
+        group: int,
+        applied: AppliedPosition,
+        parent: ShardBackup | None,
+        manifest_name: str = "",
     ) -> None:
+        self._manifest_name = manifest_name
+        self._parent_state = {each.sha256: each for each in parent.state} if parent else {}
         self._store, self._group, self._applied = store, group, applied
         self._parents = parent.body_chunks if parent is not None else ()
         self._parent_first_indexes = [chunk.first_index for chunk in self._parents]
@@ -79,6 +90,10 @@ class ShardWriter:
             is_cut = google_crc32c.value(key) % CUT_ONE_IN == 0
             if self._size_bytes >= (CHUNK_BYTES_MIN if is_cut else CHUNK_BYTES_MAX):
                 self._flush_chunk()
+
+    def add_rows(self, family: int, rows: list[Row]) -> None:
+        for key, value in rows:
+            self.add(family, key, value)
 
     def finish(self) -> ShardBackup:
         """Write the last chunk and return the shard's part of the manifest."""
@@ -121,7 +136,14 @@ class ShardWriter:
         rows = b"".join(self._rows)
         digest = hashlib.sha256(rows).hexdigest()
         chunk = BackupChunk(digest, len(self._rows), len(rows), self._first_index, self._last_index)
-        if not self._store.has(chunk.name):
+        if self._store.is_content_addressed:
+            is_stored = self._store.has(chunk.name)
+        elif is_stored := digest in self._parent_state:
+            # Only the parent's chunks are safe from a concurrent prune.
+            chunk = self._parent_state[digest]
+        else:
+            chunk = replace(chunk, file=generate_chunk_file(self._manifest_name))
+        if not is_stored:
             # Bodies are compressed already.
             is_state = self._kind is BackupFileKind.STATE
             sealed = seal(self._kind, zstandard.compress(rows, ZSTD_LEVEL) if is_state else rows)
@@ -146,7 +168,8 @@ def read_chunk(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> 
     except zstandard.ZstdError:
         rows = b""
     if hashlib.sha256(rows).hexdigest() != chunk.sha256 or len(rows) != chunk.size_bytes:
-        raise DamagedBackupError(f"the contents of {chunk.name} do not match the hash in its name")
+        source = "the manifest" if chunk.file else "its name"
+        raise DamagedBackupError(f"the contents of {chunk.name} do not match the hash in {source}")
     return rows
 
 
@@ -163,10 +186,11 @@ def iter_packs(
         (BODY_FAMILY, BackupFileKind.BODIES, shard.body_chunks),
     )
     for family, kind, chunks in families:
-        for chunk in chunks:
-            yield build_pack(number, family, chunk.rows, read_chunk(store, kind, chunk))
-            on_progress(chunk.size_bytes)
-            number += 1
+        with closing(read_ahead(store, partial(read_chunk, store, kind), chunks)) as contents:
+            for chunk, rows in zip(chunks, contents, strict=True):
+                yield build_pack(number, family, chunk.rows, rows)
+                on_progress(chunk.size_bytes)
+                number += 1
 
 
 def decode_rows(name: str, pack: SnapshotPack) -> list[Row]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import enum
 import hashlib
 
-from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.wire import encryption
 
 FORMAT = 1
 _MAGIC = b"mailraft-backup"
@@ -34,6 +35,20 @@ class NewerBackupError(ClusterError):
     reason = "BACKUP_TOO_NEW"
 
 
+class BackupKeyError(ClusterError):
+    """The key of an encrypted backup store is missing or wrong. The backups may be intact."""
+
+    exit_code = ExitCode.USAGE
+    reason = "BACKUP_KEY"
+
+    @classmethod
+    def for_missing_key(cls, subject: str) -> BackupKeyError:
+        return cls(
+            f"{subject} is encrypted, but no key was given",
+            "specify its key file with --key-file or MAILRAFT_BACKUP_KEY_FILE",
+        )
+
+
 def seal(kind: BackupFileKind, data: bytes) -> bytes:
     """Return `data` with the header line that identifies and checksums it."""
     return _build_header(kind, data) + data
@@ -42,12 +57,14 @@ def seal(kind: BackupFileKind, data: bytes) -> bytes:
 def unseal(kind: BackupFileKind, name: str, sealed: bytes) -> bytes:
     """Verify a backup file's header and return its contents.
 
-    Raises DamagedBackupError or NewerBackupError.
+    Raises DamagedBackupError, NewerBackupError, or BackupKeyError if the file is encrypted.
     """
     end = sealed.find(b"\n", 0, _HEADER_MAX_BYTES) + 1
     data = sealed[end:]
     if end and sealed[:end] == _build_header(kind, data):
         return data
+    if sealed.startswith(encryption.MAGIC):
+        raise BackupKeyError.for_missing_key(name)
     words = sealed[:end].split()
     format_version = words[1].decode("ascii", "replace") if len(words) == 4 else ""
     if words[:1] == [_MAGIC] and format_version.isdecimal() and FORMAT < int(format_version) < 100:

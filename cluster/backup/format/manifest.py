@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import secrets
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
@@ -32,10 +34,12 @@ class BackupChunk:
     size_bytes: int
     first_index: int = 0
     last_index: int = 0
+    file: str = ""  # The file name, unless it is the hash.
 
     @property
     def name(self) -> str:
-        return f"chunks/{self.sha256[:2]}/{self.sha256}"
+        file = self.file or self.sha256
+        return f"chunks/{file[:2]}/{file}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +125,25 @@ class BackupManifest:
         return numbers >= [0, 4]
 
     def encode(self) -> bytes:
-        return seal(BackupFileKind.MANIFEST, json.dumps(asdict(self), indent=1).encode())
+        # Earlier releases reject unknown fields, so an empty `file` is omitted.
+        fields = asdict(
+            self, dict_factory=lambda items: dict(each for each in items if each != ("file", ""))
+        )
+        return seal(BackupFileKind.MANIFEST, json.dumps(fields, indent=1).encode())
+
+
+def compute_tag(manifest_name: str) -> str:
+    """Return a fixed-length identifier of a backup that is unique among all clusters."""
+    return hashlib.sha256(manifest_name.encode()).hexdigest()[:16]
+
+
+def generate_chunk_file(manifest_name: str) -> str:
+    """Return a file name that is never used again, and ends with the tag of its backup."""
+    return f"{secrets.token_hex(16)}-{compute_tag(manifest_name)}"
+
+
+def is_manifest_name(name: str) -> bool:
+    return name.split("/")[2:3] == ["backups"]
 
 
 def find_reusable_shard(
@@ -170,7 +192,7 @@ def list_backups(store: BackupStore, cluster_id: str = "") -> list[BackupManifes
 
 def list_manifest_names(store: BackupStore, cluster_id: str = "") -> list[str]:
     names = store.list(format_backups_prefix(cluster_id) if cluster_id else "clusters/")
-    return [name for name, _ in names if name.split("/")[2:3] == ["backups"]]
+    return [name for name, _ in names if is_manifest_name(name)]
 
 
 def find_only_cluster(store: BackupStore) -> str:

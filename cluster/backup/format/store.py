@@ -1,6 +1,6 @@
 """The storage interface for backups, and its implementation on a local directory.
 
-The interface is small enough to be implemented on an object store too.
+`mailraft.cluster.backup.stores` has the implementations for buckets and for encryption.
 """
 
 from __future__ import annotations
@@ -8,8 +8,9 @@ from __future__ import annotations
 import fcntl
 import os
 import secrets
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -17,6 +18,7 @@ from mailraft.cluster import private_files
 from mailraft.cluster.errors import ClusterError, ExitCode
 
 _HIDDEN = "."  # The name prefix of temporary files and of the lock file.
+ENCRYPTION_MARKER = "encryption"  # This file exists only in an encrypted store.
 
 
 class StoreBusyError(ClusterError):
@@ -30,12 +32,31 @@ class NotStoredError(ClusterError):
 
     reason = "BACKUP_DAMAGED"
 
+    @classmethod
+    def for_file(cls, name: str) -> NotStoredError:
+        return cls(f"{name} is missing", "check the backup store: mailraft backup verify")
+
+
+class StoreUnavailableError(ClusterError):
+    """The server of the backup store does not respond."""
+
+    exit_code = ExitCode.UNAVAILABLE
+    reason = "BACKUP_STORE_UNAVAILABLE"
+
 
 class NoStoreError(ClusterError):
-    """The backup store's directory does not exist."""
+    """The backup store's directory or bucket does not exist."""
 
     exit_code = ExitCode.USAGE
     reason = "NO_BACKUP_STORE"
+
+
+@dataclass(frozen=True, slots=True)
+class BackupReservation:
+    """An unfinished backup, whose parent and chunks a prune must keep."""
+
+    name: str  # The name of its manifest.
+    parent_tag: str  # The result of `compute_tag` for the manifest that it builds on.
 
 
 class BackupStore(Protocol):
@@ -44,19 +65,25 @@ class BackupStore(Protocol):
     Writes are atomic, and a file changes only if it is written again.
     """
 
+    is_remote: bool  # Whether a call waits for the network, and so must not run on an event loop.
+    is_content_addressed: bool  # Whether a new chunk is named after the hash of its contents.
+
     def put(self, name: str, data: bytes) -> None:
         """Write a file durably, replacing any existing one."""
 
-    def get(self, name: str) -> bytes:
-        """Return the contents of a file. Raises NotStoredError if it is missing."""
+    def get(self, name: str, size_bytes: int | None = None) -> bytes:
+        """Return the contents of a file, or its first `size_bytes`. Raises NotStoredError."""
 
     def has(self, name: str) -> bool: ...
+
+    def has_current_key(self, name: str) -> bool:
+        """Return False if the file is encrypted with a key other than that of new files."""
 
     def list(self, prefix: str) -> Iterator[tuple[str, int]]:
         """Yield the name and size in bytes of each file whose name starts with `prefix`, sorted."""
 
-    def delete(self, name: str) -> None:
-        """Delete a file if it exists."""
+    def delete(self, *names: str) -> None:
+        """Delete those of the files that exist, in any order."""
 
     def lock(self) -> AbstractContextManager[None]:
         """Lock the store against concurrent backups and prunes.
@@ -64,9 +91,24 @@ class BackupStore(Protocol):
         Raises StoreBusyError if it is locked.
         """
 
+    def confirm_lock(self) -> None:
+        """Raise StoreBusyError if another process has held the lock since it was acquired."""
+
+    def reserve(self, reservation: BackupReservation) -> AbstractContextManager[None]:
+        """Protect a backup that is written in the block, even if the caller loses the lock."""
+
+    def collect_reservations(self, *, dry_run: bool = False) -> Sequence[BackupReservation]:
+        """Return the unfinished backups that may still complete, and cancel the abandoned ones."""
+
 
 class DirectoryStore:
-    """A BackupStore in a directory of the file system."""
+    """A BackupStore in a directory of the file system.
+
+    Its lock lasts as long as the process that holds it, so it needs no reservations.
+    """
+
+    is_remote = False
+    is_content_addressed = True
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
         """Open the store, creating its directory if `create` is set.
@@ -94,18 +136,20 @@ class DirectoryStore:
         except BaseException:
             partial.unlink(missing_ok=True)
             raise
-        _sync_directory(path.parent)
+        sync_directory(path.parent)
 
-    def get(self, name: str) -> bytes:
+    def get(self, name: str, size_bytes: int | None = None) -> bytes:
         try:
-            return (self._root / name).read_bytes()
+            with (self._root / name).open("rb") as file:
+                return file.read(size_bytes)
         except FileNotFoundError:
-            raise NotStoredError(
-                f"{name} is missing", "check the backup store: mailraft backup verify"
-            ) from None
+            raise NotStoredError.for_file(name) from None
 
     def has(self, name: str) -> bool:
         return (self._root / name).is_file()
+
+    def has_current_key(self, name: str) -> bool:
+        return True
 
     def list(self, prefix: str) -> Iterator[tuple[str, int]]:
         start = self._root / prefix.rpartition("/")[0]
@@ -114,8 +158,18 @@ class DirectoryStore:
             if name.startswith(prefix) and path.is_file() and not path.name.startswith(_HIDDEN):
                 yield name, path.stat().st_size
 
-    def delete(self, name: str) -> None:
-        (self._root / name).unlink(missing_ok=True)
+    def delete(self, *names: str) -> None:
+        for name in names:
+            (self._root / name).unlink(missing_ok=True)
+
+    def confirm_lock(self) -> None:
+        pass
+
+    def reserve(self, reservation: BackupReservation) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def collect_reservations(self, *, dry_run: bool = False) -> Sequence[BackupReservation]:
+        return ()
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -138,10 +192,10 @@ def _make_directory(path: Path) -> None:
     if not path.is_dir():
         _make_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
-        _sync_directory(path.parent)
+        sync_directory(path.parent)
 
 
-def _sync_directory(directory: Path) -> None:
+def sync_directory(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

@@ -8,10 +8,12 @@ anything else, its real start was not archived.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 
 from mailraft.cluster.backup.format.archive import (
     get_position,
+    iter_segments,
     list_segment_names,
     parse_segment_time_ms,
     read_head,
@@ -76,9 +78,9 @@ class LogAfterBackup:
     def __iter__(self) -> Iterator[Entry]:
         """Yield the entries in order. Raises DamagedBackupError or NotStoredError."""
         archived = self.history
-        all_names = list_segment_names(self._store, self._base.cluster_id)
-        for name in all_names if self._names is None else self._names:
-            for shard in read_segment(self._store, name).shards:
+        names = self._list_segments() if self._names is None else self._names
+        for name, segment in iter_segments(self._store, names):
+            for shard in segment.shards:
                 if shard.group != self._group:
                     continue
                 if shard.configuration_version:
@@ -105,6 +107,25 @@ class LogAfterBackup:
         head = read_head(self._store, self._base.cluster_id).get(self._group)
         if head is not None and head.index <= self.index and archived == self.history:
             self.until_ms = max(self.until_ms, head.time_ms)
+
+    def _list_segments(self) -> list[str]:
+        """List the segments to read. In a bucket, those before the backup cost too many requests.
+
+        The times in the names only suggest where to start, because clocks may differ. The search
+        moves back until it finds a segment that ends within the backup.
+        """
+        names = list_segment_names(self._store, self._base.cluster_id)
+        if not self._store.is_remote:
+            return names
+        start, step = bisect_left(names, self._base.began_ms, key=parse_segment_time_ms) - 1, 1
+        while start > 0 and not any(
+            shard.group == self._group
+            and shard.configuration_version
+            and (get_position(shard).history, shard.last_index) <= (self.history, self.index)
+            for shard in read_segment(self._store, names[start]).shards
+        ):
+            start, step = start - step, 2 * step
+        return names[max(0, start) :]
 
     def _is_earlier(self, name: str, shard: pb.ShardLog) -> bool:
         """Return whether a log segment predates the last forced recovery before the backup."""

@@ -13,7 +13,7 @@ from google.protobuf.json_format import ParseDict
 
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
-from mailraft.cluster.backup.concurrency import run_concurrently
+from mailraft.cluster.backup.concurrency import call_store, enter_store, run_concurrently
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
@@ -111,11 +111,10 @@ async def restore_account(
     """
     name = into or account_id
     # Slots never move between shards, so any map of that cluster identifies the shard.
-    saved_map = ParseDict(
-        _find_newest_backup(store, cluster_id).cluster_map, cluster_pb2.ClusterMap()
-    )
+    newest = await call_store(store, _find_newest_backup, store, cluster_id)
+    saved_map = ParseDict(newest.cluster_map, cluster_pb2.ClusterMap())
     group = _find_shard(saved_map, account_id)
-    with reconstruct_shard(
+    reconstruction = reconstruct_shard(
         store,
         cluster_id,
         group,
@@ -123,7 +122,8 @@ async def restore_account(
         before_history=_get_current_history(target, cluster_id, group) if before_recovery else 0,
         scratch_directory=scratch_directory,
         on_progress=on_progress,
-    ) as shard:
+    )
+    async with enter_store(store, reconstruction) as shard:
         snapshot = read_account(shard, account_id)
         if snapshot is None:
             raise AccountAbsentAtTimeError(f"account {account_id!r} did not exist at that time")
@@ -176,8 +176,9 @@ async def restore_cluster(
         await target.nodes.check_restore_support()
     totals = ClusterRestoreResult()
     policy = RestorePolicy(same_account=False, keep=True, stay_deleted=True, requeue=requeue)
-    for group in [shard.group for shard in _find_newest_backup(store, cluster_id).shards]:
-        with reconstruct_shard(
+    newest = await call_store(store, _find_newest_backup, store, cluster_id)
+    for group in [shard.group for shard in newest.shards]:
+        reconstruction = reconstruct_shard(
             store,
             cluster_id,
             group,
@@ -185,7 +186,8 @@ async def restore_cluster(
             backup=backup,
             scratch_directory=scratch_directory,
             on_progress=on_progress,
-        ) as shard:
+        )
+        async with enter_store(store, reconstruction) as shard:
             await _restore_shard(
                 target, shard, policy, totals, dry_run=dry_run, on_progress=on_progress
             )

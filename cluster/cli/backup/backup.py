@@ -12,7 +12,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.cli.backup import keys
+from mailraft.cluster.cli.backup.options import KeyFileOption, StoreOption
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -28,25 +31,18 @@ from mailraft.cluster.progress import show_progress
 
 if TYPE_CHECKING:
     from mailraft.cluster.backup.format.manifest import BackupManifest
-    from mailraft.cluster.backup.format.store import BackupStore, DirectoryStore
+    from mailraft.cluster.backup.format.store import BackupStore
     from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.stream import ArchiveProgress
 
 app = typer.Typer(
-    help="Back up a cluster: create, stream, list, verify, prune.",
+    help="Back up a cluster: create, stream, list, verify, prune, key.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 
-StoreOption = Annotated[
-    Path,
-    typer.Option(
-        "--store",
-        envvar="MAILRAFT_BACKUP_STORE",
-        metavar="FOLDER",
-        help="Directory that holds the backups.",
-    ),
-]
+app.add_typer(keys.app, name="key")
+
 ClusterIdOption = Annotated[
     str,
     typer.Option(
@@ -84,6 +80,7 @@ async def create(
         bool, typer.Option("--full", help="Read all message bodies, not only new ones.")
     ] = False,
     rate: RateOption = 0,
+    key_file: KeyFileOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
     """Back up every shard while the cluster is online.
@@ -93,26 +90,22 @@ async def create(
 
     Example: mailraft backup create --store /srv/backup
     """
-    from mailraft.cluster.backup.format.manifest import list_backups
-    from mailraft.cluster.backup.format.store import DirectoryStore
     from mailraft.cluster.backup.node_client import BackupNodeClient
+    from mailraft.cluster.backup.stores.opening import open_backup_store
 
     async with BackupNodeClient(
         await session.operator.map(), session.connection.credentials
     ) as nodes:
         if dry_run:
-            existing = (
-                list_backups(DirectoryStore(store), nodes.map.cluster_id) if store.is_dir() else []
-            )
-            parent = existing[-1].id if existing and not full else ""
+            parent = await asyncio.to_thread(_find_parent_id, store, key_file, nodes.map.cluster_id)
+            parent = "" if full else parent
             line = f"a backup of {len(nodes.groups)} shards, " + (
                 f"bodies that are not in {parent}" if parent else "all bodies"
             )
             session.print_result(line, {"shards": len(nodes.groups), "parent": parent}, dry=True)
             return
-        manifest = await _take_backup(
-            session, nodes, DirectoryStore(store, create=True), full, rate
-        )
+        backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
+        manifest = await _take_backup(session, nodes, backup_store, full, rate)
     session.print_result(_format_summary(manifest, len(nodes.groups)), _to_json(manifest))
 
 
@@ -142,6 +135,7 @@ async def stream(
         ),
     ] = 0.0,
     rate: RateOption = 0,
+    key_file: KeyFileOption = None,
 ) -> None:
     """Continuously archive the Raft log of every shard.
 
@@ -151,11 +145,11 @@ async def stream(
 
     Example: mailraft backup stream --store /srv/backup --keep 14
     """
-    from mailraft.cluster.backup.format.store import DirectoryStore
     from mailraft.cluster.backup.node_client import BackupNodeClient
+    from mailraft.cluster.backup.stores.opening import open_backup_store
     from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 
-    backup_store = DirectoryStore(store, create=True)
+    backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
     fetch_map = session.operator.map
     async with BackupNodeClient(
         await fetch_map(), session.connection.credentials, fetch_map
@@ -183,6 +177,7 @@ async def stream(
 def list_(
     store: StoreOption,
     of: ClusterIdOption = "",
+    key_file: KeyFileOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """List backups and show how far the log is archived.
@@ -194,7 +189,7 @@ def list_(
     from mailraft.cluster.cli.describe import format_size
 
     with report_errors(output):
-        backup_store, cluster_id = open_store(store, of)
+        backup_store, cluster_id = open_store(store, of, key_file)
         manifests = list_backups(backup_store, cluster_id)
         heads = read_head(backup_store, cluster_id)
     until_ms = min((each.time_ms for each in heads.values()), default=0)
@@ -230,6 +225,7 @@ def verify(
         typer.Argument(metavar="[BACKUP]...", help="IDs of the backups to verify. Default: all."),
     ] = None,
     of: ClusterIdOption = "",
+    key_file: KeyFileOption = None,
     scratch: ScratchOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -246,7 +242,7 @@ def verify(
 
     start_s = time.monotonic()
     with report_errors(output):
-        backup_store, cluster_id = open_store(store, of)
+        backup_store, cluster_id = open_store(store, of, key_file)
         total = sum(size_bytes for _, size_bytes in backup_store.list(""))
         with show_progress("verifying", total) as bar:
             result = verify_backups(
@@ -273,6 +269,7 @@ def prune(
     store: StoreOption,
     keep: Annotated[int, typer.Option(min=1, help="Number of most recent backups to keep.")],
     of: ClusterIdOption = "",
+    key_file: KeyFileOption = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -284,7 +281,7 @@ def prune(
     from mailraft.cluster.cli.describe import format_size
 
     with report_errors(output):
-        backup_store, cluster_id = open_store(store, of)
+        backup_store, cluster_id = open_store(store, of, key_file)
         result = prune_backups(backup_store, cluster_id, keep, dry_run=dry_run)
     line = (
         f"removed backups={len(result.backups)} chunks={result.chunks} segments={result.segments}"
@@ -296,19 +293,34 @@ def prune(
 # ---- shared with `mailraft restore` --------------------------------------------------------------
 
 
-def open_store(store: Path, requested_cluster_id: str) -> tuple[DirectoryStore, str]:
+def open_store(
+    store: str, requested_cluster_id: str, key_file: Path | None = None
+) -> tuple[BackupStore, str]:
     """Open the backup store and return it with the ID of the cluster whose backups are used.
 
-    Raises NoStoreError or BackupNotFoundError.
+    Raises NoStoreError, BackupKeyError or BackupNotFoundError.
     """
     from mailraft.cluster.backup.format.manifest import find_only_cluster
-    from mailraft.cluster.backup.format.store import DirectoryStore
+    from mailraft.cluster.backup.stores.opening import open_backup_store
 
-    backup_store = DirectoryStore(store)
+    backup_store = open_backup_store(store, key_file)
     return backup_store, requested_cluster_id or find_only_cluster(backup_store)
 
 
 # ---- helpers -------------------------------------------------------------------------------------
+
+
+def _find_parent_id(location: str, key_file: Path | None, cluster_id: str) -> str:
+    """Return the ID of the backup that the next one would build on, without writing anything."""
+    from mailraft.cluster.backup.create import find_parent
+    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.stores.opening import is_url, open_backup_store
+
+    if not is_url(location) and not Path(location).is_dir():
+        return ""
+    store = open_backup_store(location, key_file)
+    parent = find_parent(store, list_backups(store, cluster_id))
+    return parent.id if parent is not None else ""
 
 
 async def _take_backup(
@@ -317,7 +329,7 @@ async def _take_backup(
     from mailraft.cluster.backup.create import create as create_backup
     from mailraft.cluster.backup.format.manifest import list_backups
 
-    existing = list_backups(store, nodes.map.cluster_id)
+    existing = await call_store(store, list_backups, store, nodes.map.cluster_id)
     settings = await session.operator.settings()
     with show_progress("backing up", existing[-1].size_bytes if existing else 0) as bar:
         return await create_backup(

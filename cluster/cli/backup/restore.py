@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,9 +15,9 @@ from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.backup.backup import (
     ClusterIdOption,
     ScratchOption,
-    StoreOption,
     open_store,
 )
+from mailraft.cluster.cli.backup.options import KeyFileOption, StoreOption
 from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import Output, fail, print_text
@@ -80,6 +81,7 @@ async def restore_account(
     ] = False,
     requeue: RequeueOption = False,
     of: ClusterIdOption = "",
+    key_file: KeyFileOption = None,
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -97,7 +99,7 @@ async def restore_account(
     if before_recovery and at is not None:
         raise typer.BadParameter("--before-recovery and --at cannot be combined")
     start_s = time.monotonic()
-    backup_store, cluster_id = open_store(store, of)
+    backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     async with _open_target(session) as target:
         with show_progress("restoring", 0) as bar:
             result = await restore.restore_account(
@@ -141,6 +143,7 @@ async def restore_cluster(
     ] = "",
     requeue: RequeueOption = False,
     of: ClusterIdOption = "",
+    key_file: KeyFileOption = None,
     scratch: ScratchOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -157,11 +160,13 @@ async def restore_cluster(
     from mailraft.cluster.cli.describe import format_size
 
     start_s = time.monotonic()
-    backup_store, cluster_id = open_store(store, of)
-    manifests = list_backups(backup_store, cluster_id)
+    backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
+    manifests = await asyncio.to_thread(list_backups, backup_store, cluster_id)
     async with _open_target(session) as target:
         restore.check_different_cluster(target, cluster_id)
-        settings = restore.read_settings(backup_store, cluster_id, at_ms=at, backup=backup)
+        settings = await asyncio.to_thread(
+            restore.read_settings, backup_store, cluster_id, at_ms=at, backup=backup
+        )
         changed = await _restore_settings(session, settings, dry_run=dry_run)
         with show_progress("restoring", 2 * manifests[-1].size_bytes if manifests else 0) as bar:
             result = await restore.restore_cluster(

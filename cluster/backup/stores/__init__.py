@@ -1,0 +1,1 @@
+"""Backup stores in a bucket and with encryption, and the opening of the configured store."""

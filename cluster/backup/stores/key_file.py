@@ -1,0 +1,85 @@
+"""Reads, creates and changes the file that holds the encryption keys of a backup store."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+from mailraft.cluster import private_files
+from mailraft.cluster.backup.format.envelope import BackupKeyError
+from mailraft.cluster.backup.format.store import sync_directory
+from mailraft.wire.encryption import EncryptionKey, KeyRing
+
+_SIZE_BYTES_MAX = 1 << 20
+
+
+def load_keys(path: Path) -> KeyRing:
+    """Read a key file. Raises BackupKeyError."""
+    try:
+        with path.open("rb") as file:
+            return KeyRing.parse(file.read(_SIZE_BYTES_MAX))
+    except OSError as error:
+        raise BackupKeyError(
+            f"cannot read the key file {path}: {error.strerror}", "check --key-file"
+        ) from None
+    except ValueError as error:
+        raise BackupKeyError(
+            f"{path} is not a valid key file: {error}", "use your copy of the key file"
+        ) from None
+
+
+def check_absent(path: Path) -> None:
+    """Raise BackupKeyError if the key file exists."""
+    if path.exists():
+        raise BackupKeyError(
+            f"{path} exists already", "to add a key to it, run: mailraft backup key rotate"
+        )
+
+
+def create_key_file(path: Path) -> KeyRing:
+    """Create a key file with one new key. Raises FileExistsError if the file exists."""
+    keys = KeyRing((EncryptionKey.generate(),))
+    _write_new_file(path, keys)
+    sync_directory(path.parent)
+    return keys
+
+
+def add_key(path: Path) -> KeyRing:
+    """Add a new key, which becomes the current one. Raises BackupKeyError."""
+    return _update(path, lambda keys: (*keys.keys, EncryptionKey.generate()))
+
+
+def remove_key(path: Path, key_id: str) -> KeyRing:
+    """Remove a key that no file needs. Raises BackupKeyError."""
+    return _update(path, lambda keys: tuple(each for each in keys.keys if each.id != key_id))
+
+
+def _update(path: Path, change: Callable[[KeyRing], tuple[EncryptionKey, ...]]) -> KeyRing:
+    path = path.resolve()
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        # Concurrent updates could otherwise drop a key that has already been used.
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        keys, previous = KeyRing(change(load_keys(path))), path.stat()
+        _write_new_file(temporary, keys)
+        # The backup service must still be able to read the file after root has changed it.
+        os.chown(temporary, previous.st_uid, previous.st_gid)
+        temporary.chmod(stat.S_IMODE(previous.st_mode))
+        temporary.replace(path)
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+        temporary.unlink(missing_ok=True)
+    return keys
+
+
+def _write_new_file(path: Path, keys: KeyRing) -> None:
+    with open(path, "xb", opener=private_files.opener) as file:
+        file.write(keys.encode())
+        file.flush()
+        os.fsync(file.fileno())

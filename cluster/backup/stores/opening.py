@@ -1,0 +1,63 @@
+"""Opens the backup store that the options --store and --key-file describe."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from mailraft.cluster.backup.format.envelope import BackupKeyError
+from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupStore, DirectoryStore
+from mailraft.cluster.backup.stores.bucket import BucketStore
+from mailraft.cluster.backup.stores.encrypted import (
+    EncryptedStore,
+    find_sample_file,
+    is_encrypted_file,
+)
+from mailraft.cluster.errors import SettingsError
+from mailraft.wire.aws_config import AwsConfigError, load_aws_config
+from mailraft.wire.object_storage import BucketError, S3Bucket, parse_url
+
+
+def open_backup_store(location: str, key_file: Path | None, *, create: bool = False) -> BackupStore:
+    """Open a directory or a bucket. `create` means that the caller will add backups to it.
+
+    Raises NoStoreError, BackupKeyError, SettingsError or StoreUnavailableError.
+    """
+    store = _open_location(location, create=create)
+    has_marker = store.has(ENCRYPTION_MARKER)
+    if key_file is not None:
+        encrypted = EncryptedStore(store, key_file)
+        # A restore must not depend on the marker, and may need only an older key.
+        if create or not has_marker:
+            encrypted.check_keys()
+        if create and not has_marker:
+            # Taking the lock writes the marker, before anything else is written.
+            with encrypted.lock():
+                pass
+        return encrypted
+    # A reader notices encryption in the first file that it reads, but a writer may read none.
+    sample = find_sample_file(store) if create and not has_marker else None
+    if has_marker or (sample is not None and is_encrypted_file(store, sample)):
+        raise BackupKeyError.for_missing_key("the backup store")
+    return store
+
+
+def is_url(location: str) -> bool:
+    """Return whether a location is meant as a URL, even a mistyped one, and not as a directory."""
+    return "://" in location or location.lower().startswith("s3:/")
+
+
+def _open_location(location: str, *, create: bool) -> BackupStore:
+    if not is_url(location):
+        return DirectoryStore(Path(location), create=create)
+    try:
+        parse_url(location)
+        return BucketStore(S3Bucket(location, load_aws_config(os.environ)))
+    except ValueError as error:
+        raise SettingsError(f"bad --store: {error}") from None
+    except (AwsConfigError, BucketError) as error:
+        raise SettingsError(str(error), "see docs/backup.md") from None
+    except ModuleNotFoundError:
+        raise SettingsError(
+            "a backup store in a bucket needs the package obstore", "install mailraft[s3]"
+        ) from None
