@@ -13,6 +13,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from mailraft.cluster.control.topology.mapfile import SHARDS_MAX
 from mailraft.cluster.process.settings.fields import Domain, SettingsTable
+from mailraft.wire.object_storage import SCHEME, parse_url
 
 # A node and a gateway each use about one core, and the third is left for compaction and Postfix.
 CORES_PER_NODE = 3
@@ -48,10 +49,17 @@ def _validate_address(address: str) -> str:
     return str(parsed)
 
 
-def _validate_store(path: str) -> str:
+def _validate_plain_path(path: str) -> str:
     if not _PLAIN_PATH.fullmatch(path):
         raise ValueError("must be an absolute path without spaces or special characters")
     return path
+
+
+def _validate_store(store: str) -> str:
+    if not store.startswith(SCHEME):
+        return _validate_plain_path(store)
+    parse_url(store)
+    return store
 
 
 ProcessCount = Annotated[int, Field(ge=1, le=PROCESSES_MAX)]
@@ -80,8 +88,13 @@ class BackupDescription(SettingsTable):
 
     host: str
     store: Annotated[str, AfterValidator(_validate_store)]
+    key_file: Annotated[str, AfterValidator(_validate_plain_path)] | None = None  # On the host.
     base_every: float = Field(default=24, ge=0)
     keep: int = Field(default=14, ge=0)
+
+    @property
+    def is_bucket(self) -> bool:
+        return self.store.startswith(SCHEME)
 
 
 class Description(SettingsTable):

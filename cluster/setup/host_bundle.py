@@ -26,7 +26,7 @@ from mailraft.cluster.setup.process_settings import (
 from mailraft.cluster.setup.program import Program
 
 # These extras consist of small wheels, so enabling their features needs no new build.
-STANDARD_EXTRAS = frozenset({"node", "gateway", "hook", "oauth", "rspamd"})
+STANDARD_EXTRAS = frozenset({"node", "gateway", "hook", "oauth", "rspamd", "s3"})
 _EXTRA_BY_SETTING = {"ldap": "ldap", "trace_address": "tracing"}
 # The names of the libraries that bonsai needs differ between releases, and this depends on both.
 _PACKAGES_BY_EXTRA = {"ldap": ("ldap-utils",)}
@@ -94,7 +94,7 @@ def assemble(
         services=tuple(services),
         tls_certificate=description.tls_certificate if description.is_tls_on_hosts else "",
         tls_key=description.tls_key if description.is_tls_on_hosts else "",
-        backup_store=backup_store,
+        backup_store="" if plan.backup is not None and plan.backup.is_bucket else backup_store,
         **_build_postfix_fields(description),
     )
     return HostBundle(manifest, files.members)

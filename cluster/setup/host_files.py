@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from importlib import resources
 
 from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY
+from mailraft.wire.object_storage import SCHEME
 
 MESSAGE_SIZE_LIMIT = 50_000_000
 
@@ -68,6 +70,8 @@ def system_files(*, backup_store: str) -> dict[str, bytes]:
     )
     if backup_store:
         template = _read_template("mailraft-backup.service")
+        if backup_store.startswith(SCHEME):
+            template = re.sub(r"(?m)^\w+=@STORE@\n", "", template)
         units["mailraft-backup.service"] = template.replace("@STORE@", backup_store)
     files = {f"{UNIT_DIRECTORY}/{name}": text for name, text in units.items()}
     files["/etc/logrotate.d/mailraft"] = _read_template("logrotate.conf")

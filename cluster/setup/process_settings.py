@@ -123,6 +123,8 @@ def _render_backup(plan: HostPlan) -> RenderedProcess:
     backup, path = plan.backup, f"{SETTINGS_DIRECTORY}/backup.env"
     assert backup is not None
     options = f"--store {backup.store} --base-every {backup.base_every:g} --keep {backup.keep}"
+    if backup.key_file is not None:
+        options += f" --key-file {backup.key_file}"
     variables = {
         "MAILRAFT_SERVER": plan.servers[0],
         "MAILRAFT_CERTS": f"{SETTINGS_DIRECTORY}/certs/backup.pem",

@@ -77,7 +77,11 @@ def setup(
     ] = None,
     backup: Annotated[
         str | None,
-        _option("--backup", "HOST:STORE", "Run `backup stream` on HOST, into the directory STORE."),
+        _option(
+            "--backup",
+            "HOST:STORE",
+            "Run `backup stream` on HOST, into a directory or s3://BUCKET/PREFIX.",
+        ),
     ] = None,
     assignments: Annotated[
         list[str] | None,

@@ -1,0 +1,22 @@
+"""Tests of the backup service that `mailraft setup` configures."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from setup_runs import Administrator, name_hosts
+
+
+def test_a_bucket_with_a_key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service gets the URL and the key file, and nothing treats the URL as a directory."""
+    admin = Administrator(tmp_path, monkeypatch)
+    store, key_file = "s3://backups/mail", "/etc/mailraft/backup-encryption.key"
+    admin.create(*name_hosts(1), f"--backup=mail1:{store}", f"--set=backup.key_file={key_file}")
+    files = {Path(path).name: text.decode() for path, text in admin.read_bundle("mail1").items()}
+    assert f"--store {store} --base-every 24 --keep 14 --key-file {key_file}" in files["backup.env"]
+    assert "s3://" not in files["mailraft-backup.service"]
+    assert "EnvironmentFile=-/etc/mailraft/backup-s3.env" in files["mailraft-backup.service"]
+    assert admin.open_bundle("mail1").manifest.backup_store == ""
+    assert "expected s3://BUCKET/PREFIX" in admin.read_error("--backup=mail1:s3://backups/a b")
