@@ -27,6 +27,7 @@ RETRY_S_MAX = 60.0
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.1, 5.0
 _DELETE_BATCH = 1000  # This is the limit of DeleteObjects.
 _URL = re.compile(r"s3://([A-Za-z0-9][\w.-]*)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
+_NETWORK_CAUSE = re.compile(r"InvalidCertificate|dns error|Connection re\w+|TimedOut")
 _TEMPORARY_CODES = ("RequestTimeout", "SlowDown", "OperationAborted", "IncompleteBody")
 
 
@@ -218,5 +219,9 @@ def _summarize(error: Exception) -> str:
     """Reduce obstore's description of an error to one line."""
     text = str(error)
     match = re.search(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", text, re.DOTALL)
-    summary = f"{match[1]}: {match[2]}" if match else text.partition("Debug source")[0]
+    summary, _, details = text.partition("Debug source")
+    if match:
+        summary = f"{match[1]}: {match[2]}"
+    elif cause := _NETWORK_CAUSE.search(details):
+        summary = f"{summary.strip()} ({cause[0]})"
     return " ".join(summary.split())[:400]

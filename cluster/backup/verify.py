@@ -14,6 +14,7 @@ from pathlib import Path
 from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
 
+from mailraft.cluster.backup.concurrency import read_ahead
 from mailraft.cluster.backup.format.archive import (
     list_segment_names,
     read_head,
@@ -33,6 +34,7 @@ from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
 from mailraft.cluster.backup.shard_checks import RowCounter, check_bodies, find_unreadable
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import cluster_pb2
 
 _DAMAGE_ERRORS = (DamagedBackupError, NewerBackupError, NotStoredError, DecodeError)
@@ -119,9 +121,13 @@ class _BackupVerifier:
 
     def _verify_log(self) -> None:
         """Verify every log segment, with its entries and their bodies, and the head file."""
-        for name in list_segment_names(self._store, self._cluster_id):
+        names = list_segment_names(self._store, self._cluster_id)
+        segments = read_ahead(self._store, self._try_read_segment, names)
+        for name, segment in zip(names, segments, strict=True):
             try:
-                shards = read_segment(self._store, name).shards
+                if isinstance(segment, Exception):
+                    raise segment
+                shards = segment.shards
                 for shard in shards:
                     for entry in verify_entries(name, shard):
                         check_bodies(entry)
@@ -138,6 +144,13 @@ class _BackupVerifier:
             read_head(self._store, self._cluster_id)
         except _DAMAGE_ERRORS as error:
             self._result.problems.append(str(error))
+
+    def _try_read_segment(self, name: str) -> pb.LogSegment | Exception:
+        """Return a segment or its damage, which must not end the reading of later segments."""
+        try:
+            return read_segment(self._store, name)
+        except _DAMAGE_ERRORS as error:
+            return error
 
     def _verify_shard(
         self, bases: BaseBackups, manifest: BackupManifest, shard: ShardBackup

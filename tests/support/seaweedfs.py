@@ -64,7 +64,7 @@ class SeaweedFs:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the server, and wait until it stores objects. The first write creates the bucket."""
+        """Start the server and wait until a write succeeds, which also creates the bucket."""
         log = self._directory / "weed.log"
         with log.open("ab") as file:
             self._process = subprocess.Popen(

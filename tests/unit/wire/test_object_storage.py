@@ -22,7 +22,7 @@ LOST, TRUNCATED = (0, "lost response"), (0, "truncated body")
 class FaultyHandler(BaseHTTPRequestHandler):
     """Serves GET and conditional PUT, and applies one of the server's faults to each request."""
 
-    def do_GET(self) -> None:  # noqa: N802
+    def do_GET(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         objects, faults = self.server.objects, self.server.faults
         status, code = fault = faults.pop(0) if faults else (0, "")
@@ -115,6 +115,17 @@ def test_errors_are_classified(
         bucket.get("name")
     assert raised.type is expected
     assert "\n" not in str(raised.value)
+
+
+def test_a_stopped_server_is_named(
+    server: HTTPServer, bucket: S3Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The message gives the network error, which obstore omits from its summary."""
+    monkeypatch.setattr(object_storage, "RETRY_S_MAX", 0)
+    server.shutdown()
+    server.server_close()
+    with pytest.raises(object_storage.BucketUnavailableError, match="Connection refused"):
+        bucket.get("name")
 
 
 def test_urls() -> None:
