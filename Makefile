@@ -86,7 +86,8 @@ coverage: $(VENV) ## run the tests and report the lines that they do not cover
 	@$(BIN)/python -m coverage combine --quiet
 	@$(BIN)/python -m coverage report
 
-BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(ROWS),--rows $(ROWS)) \
+BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(MEGABYTES),--megabytes $(MEGABYTES)) \
+	$(if $(ONLY),--only $(ONLY)) $(if $(ROWS),--rows $(ROWS)) \
 	$${AGAINST:+--against "$$AGAINST"} $(if $(REQUESTS),--requests $(REQUESTS)) \
 	$(if $(MESSAGES),--messages $(MESSAGES)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	$(if $(SLICE),--slice $(SLICE)) $(OPTIONS)
@@ -98,7 +99,7 @@ bench: $(VENV) ## list the benchmarks, or run one (NAME=benchmark; QUICK=1 for a
 # `make NAME` is short for `make bench NAME=NAME`.
 BENCHMARKS := bulk compare failover imap imap-growth imap-idle imap-large-messages imap-million \
 	import large load mailbox-size micro placement pop3 profile rehearse scale search \
-	sieve tradeoffs written
+	sieve tradeoffs witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@

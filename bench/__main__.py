@@ -30,6 +30,7 @@ BENCHES = {
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
     "search": ("search.run", "the search index: a million messages, size, cost to deliveries"),
     "sieve": ("sieve", "deliveries through a Sieve script, compared with Dovecot"),
+    "witness": ("witness", "disk, memory and CPU time of a witness, with 5 GB of mail"),
     "written": ("written", "write amplification of the storage engine (no cluster)"),
     "tradeoffs": ("tradeoffs", "cost and availability of each consistency level"),
 }

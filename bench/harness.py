@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -31,11 +31,13 @@ Errors = tuple[type[Exception], ...]
 
 @asynccontextmanager
 async def local_cluster(
-    nodes: int = 3, shards: int = 3, *, gateway: bool = False
+    nodes: int = 3, shards: int = 3, *, gateway: bool = False, witnesses: int = 0
 ) -> AsyncIterator[LocalCluster]:
     """Start a cluster with TLS and fsync in a temporary directory, and wait until it is ready."""
     with tempfile.TemporaryDirectory(prefix="mailraft-bench-") as directory:
         options = LocalOptions(nodes, shards, imap_port=0 if gateway else None)
+        if witnesses:  # Older releases do not have this option.
+            options = replace(options, witnesses=witnesses)
         async with LocalCluster(Path(directory) / "cluster", options) as cluster:
             await cluster.wait_ready(READY_DEADLINE_S)
             yield cluster
