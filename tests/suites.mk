@@ -12,7 +12,7 @@ MAILS ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
-ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts doctor setup upgrade interop logins mail-clients hosts \
+ALL_SUITES := test-slow cluster faults witness-faults quorum backup runbooks alerts doctor setup upgrade interop logins mail-clients hosts \
 	migration rspamd
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
@@ -23,7 +23,9 @@ CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/clus
 SMOKE_TESTS := \
 	tests/system/faults/test_kills.py::test_kill_each_node_in_turn \
 	tests/system/quorum/test_levels.py::test_levels_with_one_node_down \
+	tests/system/witness/test_witness_failures.py::test_lagging_node_takes_over \
 	tests/system/cluster/test_backup.py \
+	tests/system/backup/test_bucket.py::test_a_destroyed_cluster_is_restored_from_the_bucket \
 	tests/compat/upgrade/test_upgrade.py::test_rolling_upgrade_and_rollback
 
 # Run the tests that match a marker expression. Tests of real processes run one at a time, because
@@ -50,6 +52,10 @@ cluster: $(VENV) ## long tests of real processes: growth, leader changes, certif
 .PHONY: faults
 faults: $(VENV) ## kills, partitions, power loss and disk faults in real clusters
 	@$(PYTEST) tests/system/faults
+
+.PHONY: witness-faults
+witness-faults: $(VENV) ## failures, replacement and promotion with two nodes and a witness
+	@$(PYTEST) tests/system/witness
 
 .PHONY: quorum
 quorum: $(VENV) ## every consistency level under faults, with a check of the recorded histories
@@ -140,8 +146,9 @@ sim: $(VENV) ## simulate Raft histories (SEEDS=count, SEED0=first seed, WITNESS=
 		$(if $(WITNESS),--witness)
 
 .PHONY: disasters
-disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, SEED0)
-	@$(BIN)/python -m tests.sim.disasters.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS)
+disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, SEED0, WITNESS=1)
+	@$(BIN)/python -m tests.sim.disasters.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS) \
+		$(if $(WITNESS),--witness)
 
 .PHONY: readers
 readers: $(VENV) ## check random API calls against a model while processes are killed (MINUTES, SEED)

@@ -52,13 +52,14 @@ class VersionedCluster(LocalCluster):
     """A cluster that starts with one version and a cluster map as the last release creates it.
 
     `entries_max` limits the length of the nodes' Raft logs; 0 keeps the default.
+    `python` runs the processes that are created from now on.
     """
 
     entries_max = 0
 
     def __init__(self, directory: Path, options: LocalOptions, python: Path) -> None:
         super().__init__(directory, options)
-        self._python = python
+        self.python = python
 
     def child(self, node: int) -> VersionedChild:
         """Return the process of a node, or of the router if `node` is 0."""
@@ -99,7 +100,7 @@ class VersionedCluster(LocalCluster):
 
     def _versioned(self, child: ChildProcess) -> VersionedChild:
         arguments = child._command[4:-1]
-        versioned = VersionedChild(child.name, arguments, child.log_path, self._python)
+        versioned = VersionedChild(child.name, arguments, child.log_path, self.python)
         versioned.settings = child.settings
         return versioned
 
