@@ -51,6 +51,8 @@ class SeaweedFs:
         credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
         identity = {"name": "test", "credentials": credentials, "actions": ["Admin"]}
         (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        # A new master waits 15 seconds before it creates a second volume.
+        (directory / "master.toml").write_text("[master.volume_growth]\ncopy_1 = 1\n")
         self._command = [
             *(program, "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
             *("-master.telemetry=false", "-master.volumeSizeLimitMB=256"),

@@ -206,7 +206,7 @@ async def test_requests_per_thousand_mails(
     store = open_backup_store(URL, key_file, create=True)
     async with (
         run_three_nodes(tmp_path / "nodes") as cluster,
-        cluster.client() as client,
+        AsyncClient(cluster.map.nodes[0].address, insecure=True, deadline_s=120) as client,
         BackupNodeClient(cluster.map, Insecure()) as nodes,
     ):
         await client.create_account(ACCOUNT)
