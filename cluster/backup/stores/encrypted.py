@@ -104,11 +104,11 @@ class EncryptedStore:
         with self.lock():
             if key_id not in [each.id for each in self._keys.keys]:
                 raise BackupKeyError(
-                    f"{self._key_file} has no key {key_id}", "see: mailraft backup key list"
+                    f"{self._key_file} has no key {key_id}", "see: mailraft backup list-keys"
                 )
             if key_id == self._keys.current.id:
                 raise KeyInUseError(
-                    f"{key_id} is the current key", "first run: mailraft backup key rotate"
+                    f"{key_id} is the current key", "first run: mailraft backup rotate-key"
                 )
             if unfinished := self.collect_reservations(dry_run=dry_run):
                 raise KeyInUseError(

@@ -36,7 +36,7 @@ def check_absent(path: Path) -> None:
     """Raise BackupKeyError if the key file exists."""
     if path.exists():
         raise BackupKeyError(
-            f"{path} exists already", "to add a key to it, run: mailraft backup key rotate"
+            f"{path} exists already", "to add a key to it, run: mailraft backup rotate-key"
         )
 
 

@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     from mailraft.cluster.backup.stream import ArchiveProgress
 
 app = typer.Typer(
-    help="Back up a cluster: create, stream, list, verify, prune, key.",
+    help="Back up a cluster: create, stream, list, verify, prune.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 
-app.add_typer(keys.app, name="key")
+app.add_typer(keys.app)
 
 ClusterIdOption = Annotated[
     str,

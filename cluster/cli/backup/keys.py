@@ -1,4 +1,4 @@
-"""The `mailraft backup key` commands: create, list, rotate and retire encryption keys."""
+"""The `mailraft backup` commands that create, list, rotate and retire encryption keys."""
 
 from __future__ import annotations
 
@@ -11,15 +11,11 @@ from mailraft.cluster.cli.backup.options import RequiredKeyFileOption, StoreOpti
 from mailraft.cluster.cli.output import Output, OutputOption, emit, print_result, report_errors
 from mailraft.cluster.cli.session import DryRunOption
 
-app = typer.Typer(
-    help="Manage the keys of encrypted backups: create, list, rotate, retire.",
-    no_args_is_help=True,
-    rich_markup_mode=None,
-)
+app = typer.Typer(rich_markup_mode=None)
 
 
 @app.command()
-def create(
+def create_key(
     key_file: RequiredKeyFileOption,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
@@ -28,7 +24,7 @@ def create(
 
     An existing file is never overwritten. Without this file, the backups cannot be restored.
 
-    Example: mailraft backup key create --key-file backup.key
+    Example: mailraft backup create-key --key-file backup.key
     """
     from mailraft.cluster.backup.stores.key_file import check_absent, create_key_file
 
@@ -38,11 +34,11 @@ def create(
     _print_new_key(output, key_file, key_id)
 
 
-@app.command("list")
-def list_(key_file: RequiredKeyFileOption, output: OutputOption = Output.TABLE) -> None:
+@app.command()
+def list_keys(key_file: RequiredKeyFileOption, output: OutputOption = Output.TABLE) -> None:
     """List the IDs of the keys in a key file, oldest first.
 
-    Example: mailraft backup key list --key-file backup.key
+    Example: mailraft backup list-keys --key-file backup.key
     """
     from mailraft.cluster.backup.stores.key_file import load_keys
 
@@ -54,7 +50,7 @@ def list_(key_file: RequiredKeyFileOption, output: OutputOption = Output.TABLE) 
 
 
 @app.command()
-def rotate(
+def rotate_key(
     key_file: RequiredKeyFileOption,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
@@ -63,7 +59,7 @@ def rotate(
 
     The next backup is a full backup with the new key.
 
-    Example: mailraft backup key rotate --key-file backup.key
+    Example: mailraft backup rotate-key --key-file backup.key
     """
     from mailraft.cluster.backup.stores.key_file import add_key, load_keys
 
@@ -74,7 +70,7 @@ def rotate(
 
 
 @app.command()
-def retire(
+def retire_key(
     key_id: Annotated[str, typer.Argument(metavar="KEY", help="ID of the key to remove.")],
     store: StoreOption,
     key_file: RequiredKeyFileOption,
@@ -86,7 +82,7 @@ def retire(
     Reads the header of every file in the store, and fails if one is encrypted with this key. Other
     stores and copies of this store are not checked.
 
-    Example: mailraft backup key retire 5f1c0a9e7b3d2c48 --store /srv/backup --key-file backup.key
+    Example: mailraft backup retire-key KEY --store /srv/b --key-file b.key
     """
     from mailraft.cluster.backup.stores.encrypted import EncryptedStore
     from mailraft.cluster.backup.stores.opening import open_backup_store

@@ -8,6 +8,7 @@ import random
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +16,9 @@ import pytest
 from typer.testing import CliRunner, Result
 
 import commands
+from backed_up_shard import CLUSTER, BackedUpShard, take_backup
 from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency
-from mailraft.cluster.backup.concurrency import run_concurrently
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import StoreUnavailableError
@@ -190,7 +191,7 @@ async def test_the_bucket_is_killed_during_a_backup(
 
 
 @pytest.mark.usefixtures("server")
-async def test_requests_per_thousand_mails(
+def test_requests_per_thousand_mails(
     key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup needs one request per chunk and a fixed number of others, not one per message."""
@@ -204,27 +205,15 @@ async def test_requests_per_thousand_mails(
     phase = "opening a new store"
     monkeypatch.setattr(object_storage.S3Bucket, "_retry", count)
     store = open_backup_store(URL, key_file, create=True)
-    async with (
-        run_three_nodes(tmp_path / "nodes") as cluster,
-        AsyncClient(cluster.map.nodes[0].address, insecure=True, deadline_s=120) as client,
-        BackupNodeClient(cluster.map, Insecure()) as nodes,
-    ):
-        await client.create_account(ACCOUNT)
+    with closing(BackedUpShard(tmp_path / "engine")) as shard:
+        shard.create(ACCOUNT)
         for start, phase in ((0, "full backup"), (1000, "incremental backup")):
-            await run_concurrently(
-                (
-                    lambda number=number: client.deliver(
-                        build_message(number, 20_000), to=[ACCOUNT]
-                    )
-                    for number in range(start, start + 1000)
-                ),
-                16,
-            )
-            manifest = await create(nodes, store)
-            print(f"\n{phase}: {manifest.new_bytes} new bytes")
+            for number in range(start, start + 1000):
+                shard.deliver(ACCOUNT, build_message(number, 20_000))
+            print(f"\n{phase}: {take_backup(shard, store).new_bytes} new bytes")
         phase = "backup without new mail"
-        await create(nodes, store)
+        take_backup(shard, store)
     phase = "prune"
-    prune(store, manifest.cluster_id, 1)
+    prune(store, CLUSTER, 1)
     print(dict(requests))
     assert max(requests.values()) < 100

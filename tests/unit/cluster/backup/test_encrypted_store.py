@@ -1,4 +1,4 @@
-"""Tests of encrypted backup stores and of the `mailraft backup key` commands."""
+"""Tests of encrypted backup stores and of the commands that manage their keys."""
 
 from __future__ import annotations
 
@@ -138,14 +138,14 @@ def test_an_unencrypted_store_keeps_its_format(shard: BackedUpShard, tmp_path: P
 def test_a_key_is_rotated_and_retired(store: BackupStore, shard: BackedUpShard) -> None:
     """An open store adopts a new key with a full backup, and the old key goes only when unused."""
     old = load_keys(Path("key")).current.id
-    retire = f"key retire {old} --store store --key-file key"
+    retire = f"retire-key {old} --store store --key-file key"
     shutil.copy("key", "outdated")
     Path("key").chmod(0o640)
-    assert "exists already" in run("key create --key-file key").stderr
-    assert run("key rotate --key-file key --dry-run").exit_code == 0
+    assert "exists already" in run("create-key --key-file key").stderr
+    assert run("rotate-key --key-file key --dry-run").exit_code == 0
     assert "is the current key" in run(retire).stderr
-    new = json.loads(run("key rotate --key-file key -o json").stdout)["key"]
-    assert run("key list --key-file key").stdout.split()[2:] == [old, "old", new, "current"]
+    new = json.loads(run("rotate-key --key-file key -o json").stdout)["key"]
+    assert run("list-keys --key-file key").stdout.split()[2:] == [old, "old", new, "current"]
     assert Path("key").stat().st_mode & 0o777 == 0o640
     assert take_backup(shard, store).parent == ""
     assert take_backup(shard, store).parent != ""

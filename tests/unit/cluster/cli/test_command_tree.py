@@ -20,7 +20,7 @@ READ_ONLY = {
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
     *("alias list", "account list", "mailbox list", "mail search", "mail watch", "index status"),
     *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list", "domain list"),
-    *("who", "backup key list"),
+    *("who", "backup list-keys"),
 }
 # These commands need no dry run, because they only add mail or files and do not reconfigure a
 # cluster.
