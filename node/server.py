@@ -69,6 +69,7 @@ from mailraft.node.peers.snapshot_sender import SnapshotSender
 from mailraft.node.peers.streams import PeerStreams
 from mailraft.node.recovery.removal import RemovalPolicy
 from mailraft.node.recovery.service import RecoveryService
+from mailraft.node.recovery.witness_log import connect_to_witnesses
 from mailraft.node.repair.body_audit import AuditService
 from mailraft.node.repair.copies import KeptCopies
 from mailraft.node.repair.rebuild import FileDamageHandler, open_store
@@ -451,7 +452,14 @@ class NodeServer:
             auto_rebalance=self._options.auto_rebalance,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self._lag.recent_lag_ms)
-        recovery = RecoveryService(view, runtime, self._hosting, self._copies, self._version)
+        recovery = RecoveryService(
+            view,
+            runtime,
+            self._hosting,
+            self._copies,
+            self._version,
+            connect_to_witnesses(view, options.credentials),
+        )
         inspection = InspectService(
             view, self._hot_spots, options.credentials, options.data_dir, options.account_key
         )

@@ -165,6 +165,13 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.RecoveryService.Survey": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.DropCopies": "operator tools work without it",
+        "mailraft.internal.v1.AppendEntries.replicated_index": "only witnesses use it",
+        "mailraft.internal.v1.AppendEntries.base_configuration": "only witnesses use it",
+        "mailraft.internal.v1.AppendReply.replicated_index": "only witnesses use it",
+        "mailraft.internal.v1.RecoveryService.ReadWitnessLog": "only witnesses are called",
+        "mailraft.internal.v1.ForceRequest.witness": "a cluster with a witness has no older nodes",
+        "mailraft.internal.v1.SurveyedReplica.base_index": "only witnesses report it",
+        "mailraft.internal.v1.ReplicaReport.retained_entries": "only witnesses report it",
         "mailraft.v1.Address.without_host": (
             "it is part of Derived, which nodes store and return as opaque bytes"
         ),

@@ -5,6 +5,9 @@ Every acknowledged write is stored on a majority of the voters. Among the surviv
 node and in any condition, the one with the most up-to-date log (by term, then index) contains every
 entry that any of them knows to be committed (Raft section 5.4.1). Entries that only the lost
 replicas stored cannot be detected.
+
+A witness has no state, so a group never continues from one. If its log is more up to date than that
+of the chosen copy, its entries are added to that copy.
 """
 
 from __future__ import annotations
@@ -22,7 +25,13 @@ from mailraft.cluster.ops.nodes import QUERY_TIMEOUT_S, NodePool
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.internal.v1 import recovery_service_pb2_grpc
-from mailraft.node.common.interfaces import META_GROUP, GroupId, ReplicaId, get_node_number
+from mailraft.node.common.interfaces import (
+    META_GROUP,
+    GroupId,
+    ReplicaId,
+    get_node_number,
+    is_witness,
+)
 from mailraft.node.consensus import forcing
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
@@ -30,6 +39,7 @@ from mailraft.wire.credentials import AnyCredentials
 
 FORCE_S_MAX = 20.0
 DROP_S_MAX = 60.0
+WITNESS_S_MAX = 1_200.0  # The additional time for fetching and applying the entries of a witness.
 # The assumed speed of importing a quarantined copy, by which the timeout is extended.
 IMPORT_BYTES_PER_S = 4 * 1024 * 1024
 # How long to wait for nodes that are still reading their copies.
@@ -61,6 +71,12 @@ class QuorumStillLostError(ClusterError):
     reason = "MAJORITY_LOST"
 
 
+class WitnessEntriesError(ClusterError):
+    """A recovery would discard entries that a witness has. Nothing was changed."""
+
+    reason = "WITNESS_ENTRIES"
+
+
 class NoSuchCopyError(ClusterError):
     """The copy that the operator chose does not exist or is unusable."""
 
@@ -79,6 +95,44 @@ class LostGroup:
     copies: Sequence[pb.SurveyedReplica]
     committed: int  # The highest index that any remaining copy knows to be committed.
     generation: int = 0  # The number of earlier forced recoveries of the group.
+    ignores_witness: bool = False  # The operator has agreed to discard the witness's entries.
+
+    @property
+    def leading_witness(self) -> pb.SurveyedReplica | None:
+        """The witness with the most up-to-date log, if that is ahead of the survivor's."""
+        best = self.survivor
+        for each in self.copies if best is not None else ():
+            assert best is not None
+            is_ahead = (each.last_term, each.last_index) > (best.last_term, best.last_index)
+            if (
+                is_witness(each.replica_id)
+                and is_ahead
+                and is_from_generation(each, self.generation)
+            ):
+                return each
+        return None
+
+    @property
+    def witness_span(self) -> pb.WitnessSpan | None:
+        """The witness's entries that will be added to the survivor, or None if there are none."""
+        best, witness = self.survivor, self.leading_witness
+        if best is None or witness is None or witness.stopped or witness.copy:
+            return None
+        # The survivor's committed entries are never replaced.
+        after_index = max(best.applied_index, best.commit_index, witness.base_index)
+        if self.ignores_witness or after_index > min(best.last_index, witness.last_index - 1):
+            return None
+        return pb.WitnessSpan(
+            replica_id=witness.replica_id,
+            after_index=after_index,
+            last_index=witness.last_index,
+            last_term=witness.last_term,
+        )
+
+    @property
+    def discards_witness_entries(self) -> bool:
+        """Whether a witness has entries, possibly acknowledged, that the recovery cannot use."""
+        return self.leading_witness is not None and self.witness_span is None
 
     @property
     def other_replicas(self) -> Mapping[ReplicaId, int]:
@@ -134,7 +188,9 @@ class RecoveryPlan:
         """
         for index, lost in enumerate(self.lost):
             for each in lost.copies if lost.group == group else ():
-                if (get_node_number(each.replica_id), each.copy) == (node, copy) and each.last_term:
+                if (get_node_number(each.replica_id), each.copy) == (node, copy) and _is_usable(
+                    each
+                ):
                     chosen = replace(lost, survivor=each)
                     return replace(self, lost=[*self.lost[:index], chosen, *self.lost[index + 1 :]])
         raise NoSuchCopyError(
@@ -142,6 +198,22 @@ class RecoveryPlan:
             f"{self.format_location(node, copy)} has no usable copy of it",
             "list the copies: mailraft unsafe recover --dry-run",
         )
+
+    def ignore_witnesses(self, groups: Sequence[GroupId]) -> RecoveryPlan:
+        """Return a plan that recovers these groups without the entries of their witnesses."""
+        lost = [replace(each, ignores_witness=each.group in groups) for each in self.lost]
+        return replace(self, lost=lost)
+
+    def check_witness_entries(self) -> None:
+        """Raise WitnessEntriesError if entries would be lost without the operator's consent."""
+        for lost in self.recoverable:
+            if lost.discards_witness_entries and not lost.ignores_witness:
+                raise WitnessEntriesError(
+                    f"the witness of s{lost.group} has entries that may have been acknowledged, "
+                    "but its log is damaged or does not continue the chosen copy",
+                    "bring back a newer full replica, or accept the loss with "
+                    f"--discard-witness-log s{lost.group}",
+                )
 
     def format_location(self, node: int, copy: str) -> str:
         """Format the location of a copy as --copy accepts it: n1, or n1:quarantine."""
@@ -195,10 +267,14 @@ def _assess_group(shard: cluster_pb2.Shard, surveys: Surveys) -> LostGroup | Non
     generation = forcing.count_forced_recoveries(version)
     candidates = [e for e in remaining if e.last_term and is_from_generation(e, generation)]
     committed = max((max(e.commit_index, e.applied_index) for e in candidates), default=0)
-    best = next(iter(candidates), None)
+    best = next(filter(_is_usable, candidates), None)
     return LostGroup(
         shard.id, tuple(voters), len(available_voters), best, remaining, committed, generation
     )
+
+
+def _is_usable(copy: pb.SurveyedReplica) -> bool:
+    return bool(copy.last_term) and not is_witness(copy.replica_id)
 
 
 def describe_condition(copy: pb.SurveyedReplica, generation: int) -> str:
@@ -214,6 +290,8 @@ def describe_condition(copy: pb.SurveyedReplica, generation: int) -> str:
         words = ["is being rebuilt after damage"]
     else:
         words = ["started with an empty disk" if copy.amnesic else "runs"]
+    if is_witness(copy.replica_id):
+        words.append("is a witness")
     if copy.last_term and not is_from_generation(copy, generation):
         words.append("abandoned in an earlier recovery")
     if not copy.last_term and not copy.damage:
@@ -278,15 +356,20 @@ class ForcedRecovery:
             last_index=lost.survivor.last_index,
             last_term=lost.survivor.last_term,
             copy=lost.survivor.copy,
+            witness=lost.witness_span,
         )
         timeout_s = FORCE_S_MAX + lost.survivor.store_bytes / IMPORT_BYTES_PER_S
+        hint = "choose another copy with --copy"
+        if request.HasField("witness"):
+            timeout_s += WITNESS_S_MAX
+            hint += f", or give up the witness's entries with --discard-witness-log s{lost.group}"
         stub = recovery_service_pb2_grpc.RecoveryServiceStub(self._nodes.channel(node))
         try:
             response: pb.ForceResponse = await stub.Force(request, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             rejection = errors.from_rpc_error(error)
             if isinstance(rejection, errors.DataLossError):
-                raise UnreadableError(str(rejection), "choose another copy with --copy") from None
+                raise UnreadableError(str(rejection), hint) from None
             raise rejection from None
         deadline_s = time.monotonic() + SETTLED_S_MAX
         while not await self._is_recovered(node, lost.group, response.replica_id):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from mailraft.internal.v1 import raft_pb2, snapshot_pb2
 from mailraft.node.common.interfaces import (
@@ -27,6 +27,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus.messages import entries_from_wire
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
 from mailraft.node.engine.snapshot import SnapshotSink, SnapshotTotals
+from mailraft.node.recovery.witness_log import WitnessTail
 from mailraft.node.repair import copy_reader
 from mailraft.node.repair.copies import UnreadableCopyError
 from mailraft.node.runtime.loop import Runtime
@@ -49,6 +50,13 @@ class ImportedCopy:
             return self.entries[-1].term, self.entries[-1].index
         return self.offer.index_term, self.offer.index
 
+    def extend(self, group: GroupId, tail: WitnessTail) -> ImportedCopy:
+        """Return the copy with its log continued by that of a witness. Raises DataLossError."""
+        kept = tuple(each for each in self.entries if each.index <= tail.after_index)
+        term, index = replace(self, entries=kept).end
+        tail.check_continues(group, term if index == tail.after_index else None)
+        return replace(self, entries=kept + tail.entries)
+
     def build_writes(
         self, group: GroupId, base_configuration: Configuration, term: int
     ) -> list[Write]:
@@ -65,11 +73,11 @@ class ImportedCopy:
         base = LogBase(offer.index, offer.index_term, newest)
         build_writes: list[Write] = [
             InstallSnapshot(group, self.generation, base, offer.digest, overwrite=True),
-            SaveHardState(group, HardState(max(term, offer.term) + 1)),
+            SaveHardState(group, HardState(max(term, offer.term, self.end[0]) + 1)),
         ]
         if self.entries:
             build_writes.append(
-                AppendEntries(group, tuple(map(_neutralize_configuration, self.entries)))
+                AppendEntries(group, tuple(map(neutralize_configuration, self.entries)))
             )
         return build_writes
 
@@ -79,11 +87,13 @@ async def import_copy(
     group: GroupId,
     frames: AsyncIterator[tuple[int, bytes]],
     end: tuple[int, int],
+    tail: WitnessTail | None = None,
 ) -> ImportedCopy:
     """Import a copy of a shard from the frames of copy_reader, without making it live.
 
-    `end` is the expected term and index of the copy's last entry. Any error leaves nothing behind.
-    Raises UnreadableCopyError, SnapshotDamagedError, DamagedEntryError or DiskError.
+    `end` is the expected term and index of the copy's last entry, and `tail` continues its log. Any
+    error leaves nothing behind. Raises UnreadableCopyError, SnapshotDamagedError,
+    DamagedEntryError, DataLossError or DiskError.
     """
     store = runtime.store
     generation = store.reserve_generation(group)
@@ -92,6 +102,8 @@ async def import_copy(
         imported = await _read_frames(store.receive(group, generation), generation, frames)
         if imported.end != end:
             raise UnreadableCopyError(f"the copy ends at index {imported.end[1]}, not at {end[1]}")
+        if tail is not None:
+            imported = imported.extend(group, tail)
     except BaseException:
         store.drop_generation(group, generation)
         raise
@@ -129,7 +141,7 @@ async def _read_frames(
     return ImportedCopy(generation, offer, tuple(entries), lost_bodies)
 
 
-def _neutralize_configuration(entry: Entry) -> Entry:
+def neutralize_configuration(entry: Entry) -> Entry:
     """Replace a configuration entry with a no-op, so that former members do not return."""
     if entry.kind is not EntryKind.CONFIGURATION:
         return entry

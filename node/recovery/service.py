@@ -8,7 +8,7 @@ chooses, based on the responses of all nodes (see cluster/ops/recovery.py).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from typing import Any, TypeVar
 
@@ -17,11 +17,16 @@ import grpc
 from mailraft.internal.v1 import record_pb2, recovery_service_pb2, recovery_service_pb2_grpc
 from mailraft.node.common.interfaces import (
     META_GROUP,
+    AppendEntries,
     ClusterView,
     Configuration,
     GroupId,
+    HardState,
     LogCorruptError,
     ReplicaId,
+    SaveHardState,
+    TruncateLog,
+    Write,
     is_witness,
     replica_id,
 )
@@ -31,7 +36,10 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError
-from mailraft.node.recovery.copy_import import ImportedCopy, import_copy
+from mailraft.node.peers.identity import require_node_certificate
+from mailraft.node.recovery import witness_log
+from mailraft.node.recovery.copy_import import ImportedCopy, import_copy, neutralize_configuration
+from mailraft.node.recovery.witness_log import WitnessLogSource, WitnessTail
 from mailraft.node.repair.copies import KeptCopies, UnreadableCopyError
 from mailraft.node.repair.copy_reader import to_surveyed_replica
 from mailraft.node.replica.shard import Replica
@@ -59,7 +67,9 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         hosting: ReplicaManager,
         copies: KeptCopies,
         version: str,
+        witnesses: WitnessLogSource | None = None,
     ) -> None:
+        self._witnesses = witnesses
         self._view, self._runtime, self._hosting = view, runtime, hosting
         self._copies, self._version = copies, version
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
@@ -80,6 +90,19 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         except errors.MailraftError as error:
             await errors.abort(context, error)
         return response
+
+    async def ReadWitnessLog(  # noqa: N802  # the name of the RPC
+        self, request: recovery_service_pb2.ReadWitnessLogRequest, context: Context
+    ) -> AsyncIterator[recovery_service_pb2.ReadWitnessLogResponse]:
+        await require_node_certificate(context, self._view)
+        await self._require_same_cluster(request.cluster_id, context)
+        try:
+            async for response in witness_log.read_local_log(self._store, request):
+                yield response
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+        except (EngineError, LogCorruptError) as error:
+            await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
 
     async def DropCopies(  # noqa: N802  # the name of the RPC
         self, request: recovery_service_pb2.DropCopiesRequest, context: Context
@@ -119,13 +142,13 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
                 f"shard {request.group} cannot continue from a witness, which stores no mail; "
                 "recover from a full replica, or restore a backup"
             )
-        lost_bodies = 0
+        lost_bodies, tail = 0, await self._fetch_witness_tail(request)
         if request.copy or (replica is not None and self._host.status(request.group) is None):
-            result, lost_bodies = await self._force_from_copy(request)
+            result, lost_bodies = await self._force_from_copy(request, tail)
         else:
             # The check and the change run between the same two Raft steps, so the check still
             # holds.
-            result = await self._run_between_steps(lambda: self._force_local(request))
+            result = await self._run_between_steps(lambda: self._force_local(request, tail))
         await self._runtime.wait_durable()
         return recovery_service_pb2.ForceResponse(
             replica_id=result.voters[0],
@@ -159,6 +182,8 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             applied_index=replica.applied_index,
             refilling=self._store.is_lost(replica.group),
         )
+        if replica.is_witness:
+            result.base_index = self._store.log_range(replica.group)[0]
         result.last_term, result.last_index = self._host.log_end(replica.group)
         heard_s = now_s() - self._host.leader_heard_s(replica.group)
         result.leader_heard_ms = 0 if status.leading else max(0, round(heard_s * 1000))
@@ -213,11 +238,52 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
                 f"the log of shard {group} now ends at {end[1]}, not at {request.last_index}"
             )
 
-    def _force_local(self, request: recovery_service_pb2.ForceRequest) -> Configuration:
+    async def _fetch_witness_tail(
+        self, request: recovery_service_pb2.ForceRequest
+    ) -> WitnessTail | None:
+        """Fetch the witness's entries that a request names, unless it was already executed."""
+        configuration = self._host.configuration(request.group)
+        is_done = configuration is not None and _is_done(request, configuration)
+        if not request.HasField("witness") or (is_done and not request.copy):
+            return None
+        assert self._witnesses is not None, "this service cannot connect to other nodes"
+        read = recovery_service_pb2.ReadWitnessLogRequest(
+            cluster_id=self._view.cluster_id, group=request.group, span=request.witness
+        )
+        try:
+            return await witness_log.fetch_tail(self._witnesses, read)
+        except DamagedEntryError as error:
+            raise errors.DataLossError(
+                f"the witness's log of shard {request.group} is damaged, and nothing has "
+                f"changed: {error}"
+            ) from error
+
+    def _build_tail_writes(self, group: GroupId, tail: WitnessTail) -> list[Write]:
+        """Return the writes that continue the local log with that of a witness."""
+        stored = self._store.load(group)
+        if stored.applied_index > tail.after_index:
+            raise errors.JobConflictError(
+                f"shard {group} has applied more entries since the survey"
+            )
+        tail.check_continues(group, witness_log.get_term(self._store, group, tail.after_index))
+        term = max(stored.hard_state.term, tail.entries[-1].term)
+        conflicting = [TruncateLog(group, tail.after_index + 1)]
+        return [
+            *(conflicting if stored.last_index > tail.after_index else ()),
+            SaveHardState(group, HardState(term + 1)),
+            AppendEntries(group, tuple(map(neutralize_configuration, tail.entries))),
+        ]
+
+    def _force_local(
+        self, request: recovery_service_pb2.ForceRequest, tail: WitnessTail | None
+    ) -> Configuration:
         configuration = self._host.configuration(request.group)
         if configuration is not None and _is_done(request, configuration):
             return configuration
         self._check(request)
+        if tail is not None:
+            writes = self._build_tail_writes(request.group, tail)
+            return self._hosting.force_with_copy(request.group, writes)
         return self._hosting.force(request.group)
 
     async def _run_between_steps(self, work: Callable[[], _T]) -> _T:
@@ -242,7 +308,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
     # ---- from a copy -----------------------------------------------------------------------------
 
     async def _force_from_copy(
-        self, request: recovery_service_pb2.ForceRequest
+        self, request: recovery_service_pb2.ForceRequest, tail: WitnessTail | None
     ) -> tuple[Configuration, int]:
         """Force a group from a copy, and return the new configuration and the count of lost
         bodies.
@@ -252,7 +318,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             raise errors.JobConflictError(f"a copy of shard {group} is already being imported")
         self._importing.add(group)
         try:
-            imported = await self._import(request)
+            imported = await self._import(request, tail)
             try:
                 result = await self._run_between_steps(
                     lambda: self._force_imported(request, imported)
@@ -276,7 +342,9 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             log.error("shard %d: %d bodies could not be read", group, imported.lost_bodies)
         return result, imported.lost_bodies
 
-    async def _import(self, request: recovery_service_pb2.ForceRequest) -> ImportedCopy:
+    async def _import(
+        self, request: recovery_service_pb2.ForceRequest, tail: WitnessTail | None
+    ) -> ImportedCopy:
         group, name = request.group, request.copy
         self._require_no_leader(group)
         if not name:
@@ -292,7 +360,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         end = request.last_term, request.last_index
         try:
             async with aclosing(self._copies.frames(name, group, end[1])) as frames:
-                return await import_copy(self._runtime, group, frames, end)
+                return await import_copy(self._runtime, group, frames, end, tail)
         except BaseException:
             if not was_hosted:
                 await self._run_between_steps(lambda: self._hosting.remove(group))

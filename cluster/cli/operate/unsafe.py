@@ -23,7 +23,7 @@ from mailraft.cluster.ops import recovery
 from mailraft.cluster.ops.recovery import LostGroup, RecoveryPlan, describe_condition
 from mailraft.cluster.released_texts import to_released_condition
 from mailraft.internal.v1 import recovery_service_pb2 as pb
-from mailraft.node.common.interfaces import get_node_number
+from mailraft.node.common.interfaces import get_node_number, is_witness
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 
@@ -55,7 +55,17 @@ CopyOption = Annotated[
 @app.command()
 @admin_command
 async def recover(
-    session: CommandSession, copy: CopyOption = None, dry_run: DryRunOption = False
+    session: CommandSession,
+    copy: CopyOption = None,
+    discard_witness_log: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="SHARD",
+            help="Recover this shard without the entries that only its witness has. May be "
+            "repeated.",
+        ),
+    ] = None,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Recover shards that have permanently lost their quorum.
 
@@ -63,7 +73,8 @@ async def recover(
     without a quorum, including the meta group, it shows the copies, the one that recovery would
     use, and what may be lost. It then asks you to confirm which nodes are abandoned: their replicas
     are excluded permanently, and they must not be restarted with their data. The command can safely
-    be run again. See docs/runbooks/quorum-lost.md.
+    be run again. A shard never continues from a witness, but the entries that only its witness has
+    are added to the chosen copy. See docs/runbooks/quorum-lost.md.
 
     Example: mailraft unsafe recover --dry-run
     """
@@ -71,6 +82,7 @@ async def recover(
         session.operator, session.connection.credentials
     ) as recoverer:
         plan = _apply_copy_options(await recoverer.make_plan(), copy or [])
+        plan = plan.ignore_witnesses([parse_shard_number(e) for e in discard_witness_log or ()])
         document = _plan_to_json(plan)
         if not plan.lost:
             unreachable = ", ".join(map(plan.name, plan.unreachable))
@@ -85,6 +97,7 @@ async def recover(
             line = f"recovered {names}" if names else "nothing can be recovered"
             session.print_result(line, document, dry=bool(names))
             return
+        plan.check_witness_entries()
         _confirm(plan)
         start_s = time.monotonic()
         recovered, lost_bodies = plan.recoverable, 0
@@ -175,7 +188,7 @@ def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
                 _format_log_end(survivor),
                 lost.committed,
                 format_time(survivor.clock_ms) if survivor.clock_ms else "-",
-                f"entries above {survivor.last_index}",
+                f"entries above {(lost.witness_span or survivor).last_index}",
             )
         )
     headers = (
@@ -191,9 +204,17 @@ def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
     _print_copies(session, plan)
     typer.echo(_LOSS_EXPLANATION)
     for lost in plan.lost:
+        name = describe.format_shard_name(lost.group)
         if lost.survivor is None:
-            name = describe.format_shard_name(lost.group)
-            typer.echo(f"{name} is lost: no replica is left. Restore its accounts from a backup.")
+            has_witness = any(is_witness(each.replica_id) for each in lost.copies)
+            cause = "a witness stores no mailboxes" if has_witness else "no replica is left"
+            typer.echo(f"{name} is lost: {cause}. Restore its accounts from a backup.")
+        elif (witness := lost.leading_witness) is not None:
+            source = f"the witness on {plan.name(get_node_number(witness.replica_id))}"
+            outcome = "are added to the survivor"
+            if lost.discards_witness_entries:
+                outcome = "are NOT recovered, although they may be COMMITTED"
+            typer.echo(f"{name}: the entries up to {witness.last_index} of {source} {outcome}.")
 
 
 def _print_copies(session: CommandSession, plan: RecoveryPlan) -> None:
@@ -295,6 +316,12 @@ def _plan_to_json(plan: RecoveryPlan) -> dict[str, object]:
                 "newest_change_ms": survivor.clock_ms,
                 "leader_heard_ms": survivor.leader_heard_ms,
             }
+            if (witness := lost.leading_witness) is not None:
+                document["witness"] = {
+                    "node": plan.name(get_node_number(witness.replica_id)),
+                    "last_index": witness.last_index,
+                    "recovered": not lost.discards_witness_entries,
+                }
             document["others_behind"] = {
                 plan.name(get_node_number(replica)): count
                 for replica, count in lost.other_replicas.items()

@@ -137,6 +137,7 @@ class SurveyedReplica(_message.Message):
     SET_ASIDE_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
     STORE_BYTES_FIELD_NUMBER: _builtins.int
+    BASE_INDEX_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica_id: _builtins.int
     stopped: _builtins.bool
@@ -172,6 +173,8 @@ class SurveyedReplica(_message.Message):
     """
     store_bytes: _builtins.int
     """For a copy: the disk usage of its entire store."""
+    base_index: _builtins.int
+    """For a running witness: the index up to which it has discarded its log."""
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The latest configuration in the replica's log, whether or not it is committed."""
@@ -197,10 +200,11 @@ class SurveyedReplica(_message.Message):
         set_aside: _builtins.bool = ...,
         damage: _builtins.str = ...,
         store_bytes: _builtins.int = ...,
+        base_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "configuration", b"configuration", "copy", b"copy", "damage", b"damage", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "leader_heard_ms", b"leader_heard_ms", "refilling", b"refilling", "replica_id", b"replica_id", "set_aside", b"set_aside", "stopped", b"stopped", "store_bytes", b"store_bytes", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "base_index", b"base_index", "clock_ms", b"clock_ms", "commit_index", b"commit_index", "configuration", b"configuration", "copy", b"copy", "damage", b"damage", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "leader_heard_ms", b"leader_heard_ms", "refilling", b"refilling", "replica_id", b"replica_id", "set_aside", b"set_aside", "stopped", b"stopped", "store_bytes", b"store_bytes", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -216,6 +220,7 @@ class ForceRequest(_message.Message):
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     LAST_TERM_FIELD_NUMBER: _builtins.int
     COPY_FIELD_NUMBER: _builtins.int
+    WITNESS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     group: _builtins.int
     replica_id: _builtins.int
@@ -224,6 +229,12 @@ class ForceRequest(_message.Message):
     last_term: _builtins.int
     copy: _builtins.str
     """The copy to continue from, as Survey reported it. If empty, the live replica is used."""
+    @_builtins.property
+    def witness(self) -> Global___WitnessSpan:
+        """If present, these entries of a witness replace those after `after_index` before the replica is
+        forced. DATA_LOSS is returned if the two logs differ at that index.
+        """
+
     def __init__(
         self,
         *,
@@ -233,14 +244,95 @@ class ForceRequest(_message.Message):
         last_index: _builtins.int = ...,
         last_term: _builtins.int = ...,
         copy: _builtins.str = ...,
+        witness: Global___WitnessSpan | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["witness", b"witness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "copy", b"copy", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "replica_id", b"replica_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "copy", b"copy", "group", b"group", "last_index", b"last_index", "last_term", b"last_term", "replica_id", b"replica_id", "witness", b"witness"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ForceRequest: _TypeAlias = ForceRequest  # noqa: Y015
+
+@_typing.final
+class WitnessSpan(_message.Message):
+    """The entries of a witness after `after_index`, up to the end of its log as Survey reported it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPLICA_ID_FIELD_NUMBER: _builtins.int
+    AFTER_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    replica_id: _builtins.int
+    after_index: _builtins.int
+    last_index: _builtins.int
+    last_term: _builtins.int
+    def __init__(
+        self,
+        *,
+        replica_id: _builtins.int = ...,
+        after_index: _builtins.int = ...,
+        last_index: _builtins.int = ...,
+        last_term: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "last_index", b"last_index", "last_term", b"last_term", "replica_id", b"replica_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WitnessSpan: _TypeAlias = WitnessSpan  # noqa: Y015
+
+@_typing.final
+class ReadWitnessLogRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    SPAN_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    group: _builtins.int
+    @_builtins.property
+    def span(self) -> Global___WitnessSpan: ...
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        group: _builtins.int = ...,
+        span: Global___WitnessSpan | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["span", b"span"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "group", b"group", "span", b"span"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadWitnessLogRequest: _TypeAlias = ReadWitnessLogRequest  # noqa: Y015
+
+@_typing.final
+class ReadWitnessLogResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_TERM_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    after_term: _builtins.int
+    """The term of the entry at `after_index`."""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[_raft_pb2.LogEntry]: ...
+    def __init__(
+        self,
+        *,
+        after_term: _builtins.int = ...,
+        entries: _abc.Iterable[_raft_pb2.LogEntry] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_term", b"after_term", "entries", b"entries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadWitnessLogResponse: _TypeAlias = ReadWitnessLogResponse  # noqa: Y015
 
 @_typing.final
 class ForceResponse(_message.Message):

@@ -44,6 +44,11 @@ class RecoveryServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ForceRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ForceResponse.FromString,
                 _registered_method=True)
+        self.ReadWitnessLog = channel.unary_stream(
+                '/mailraft.internal.v1.RecoveryService/ReadWitnessLog',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogResponse.FromString,
+                _registered_method=True)
         self.DropCopies = channel.unary_unary(
                 '/mailraft.internal.v1.RecoveryService/DropCopies',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.DropCopiesRequest.SerializeToString,
@@ -78,6 +83,14 @@ class RecoveryServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadWitnessLog(self, request, context):
+        """Streams a part of a witness's log to the node that executes Force. Errors: REPLICA_NOT_FOUND;
+        JOB_CONFLICT if the log has changed since the survey; DATA_LOSS if it cannot be read.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DropCopies(self, request, context):
         """Removes copies that were kept when a quorum was forced. Repeating the call has no effect.
         """
@@ -97,6 +110,11 @@ def add_RecoveryServiceServicer_to_server(servicer, server):
                     servicer.Force,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ForceRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ForceResponse.SerializeToString,
+            ),
+            'ReadWitnessLog': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReadWitnessLog,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogResponse.SerializeToString,
             ),
             'DropCopies': grpc.unary_unary_rpc_method_handler(
                     servicer.DropCopies,
@@ -158,6 +176,33 @@ class RecoveryService:
             '/mailraft.internal.v1.RecoveryService/Force',
             mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ForceRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ForceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadWitnessLog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/mailraft.internal.v1.RecoveryService/ReadWitnessLog',
+            mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_recovery__service__pb2.ReadWitnessLogResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,10 @@ class RecoveryServiceStub:
     changed since the survey; DATA_LOSS if the copy cannot be read, in which case nothing has
     changed.
     """
+    ReadWitnessLog: _grpc.UnaryStreamMultiCallable[_recovery_service_pb2.ReadWitnessLogRequest, _recovery_service_pb2.ReadWitnessLogResponse]
+    """Streams a part of a witness's log to the node that executes Force. Errors: REPLICA_NOT_FOUND;
+    JOB_CONFLICT if the log has changed since the survey; DATA_LOSS if it cannot be read.
+    """
     DropCopies: _grpc.UnaryUnaryMultiCallable[_recovery_service_pb2.DropCopiesRequest, _recovery_service_pb2.DropCopiesResponse]
     """Removes copies that were kept when a quorum was forced. Repeating the call has no effect."""
 
@@ -70,6 +74,10 @@ class RecoveryServiceAsyncStub(RecoveryServiceStub):
     Errors: SHARD_NOT_FOUND, REPLICA_NOT_FOUND; JOB_CONFLICT if a leader is known or the log has
     changed since the survey; DATA_LOSS if the copy cannot be read, in which case nothing has
     changed.
+    """
+    ReadWitnessLog: _aio.UnaryStreamMultiCallable[_recovery_service_pb2.ReadWitnessLogRequest, _recovery_service_pb2.ReadWitnessLogResponse]  # type: ignore[assignment]
+    """Streams a part of a witness's log to the node that executes Force. Errors: REPLICA_NOT_FOUND;
+    JOB_CONFLICT if the log has changed since the survey; DATA_LOSS if it cannot be read.
     """
     DropCopies: _aio.UnaryUnaryMultiCallable[_recovery_service_pb2.DropCopiesRequest, _recovery_service_pb2.DropCopiesResponse]  # type: ignore[assignment]
     """Removes copies that were kept when a quorum was forced. Repeating the call has no effect."""
@@ -101,6 +109,16 @@ class RecoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         Errors: SHARD_NOT_FOUND, REPLICA_NOT_FOUND; JOB_CONFLICT if a leader is known or the log has
         changed since the survey; DATA_LOSS if the copy cannot be read, in which case nothing has
         changed.
+        """
+
+    @_abc_1.abstractmethod
+    def ReadWitnessLog(
+        self,
+        request: _recovery_service_pb2.ReadWitnessLogRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_recovery_service_pb2.ReadWitnessLogResponse], _abc.AsyncIterator[_recovery_service_pb2.ReadWitnessLogResponse]]:
+        """Streams a part of a witness's log to the node that executes Force. Errors: REPLICA_NOT_FOUND;
+        JOB_CONFLICT if the log has changed since the survey; DATA_LOSS if it cannot be read.
         """
 
     @_abc_1.abstractmethod
