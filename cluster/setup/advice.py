@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from mailraft.cluster.control.topology.mapfile import REPLICATION
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.setup import membership
 from mailraft.cluster.setup.host_plan import HostPlan
@@ -17,7 +18,10 @@ def iter_notes(plans: Sequence[HostPlan]) -> Iterator[str]:
     if len(plans) == 1:
         yield "with one host, mail is not replicated; three hosts survive the failure of one"
     elif len(plans) == 2:
-        yield "with two hosts, mail is unavailable while either is down; add a third host"
+        yield "with two hosts, mail is unavailable while either is down; add a host or a witness"
+    elif sum(not each.host.witness for each in plans) >= REPLICATION:
+        for name in (each.name for each in plans if each.host.witness):
+            yield f"the witness {name} is used only while fewer than three hosts store mail"
     for plan in plans:
         if len(plan.nodes) > description.count_nodes(plan.host):
             yield (

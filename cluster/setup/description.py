@@ -12,6 +12,7 @@ from typing import Annotated, Any, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from mailraft.cluster.control.topology.mapfile import SHARDS_MAX
+from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN
 from mailraft.cluster.process.settings.fields import Domain, SettingsTable
 from mailraft.wire.object_storage import SCHEME, parse_url
 
@@ -72,12 +73,19 @@ class HostDescription(SettingsTable):
 
     address: Annotated[str, AfterValidator(_validate_address)]
     zone: str = Field(default="", max_length=63)
+    witness: bool = False  # A witness host runs one witness node, and no gateway or Postfix.
     cores: Cores | None = None
     nodes: ProcessCount | None = None
     gateways: ProcessCount | None = None
     node: Settings
     gateway: Settings
     router: dict[str, Any] | None = None  # A host runs a router only if this table is present.
+
+    @model_validator(mode="after")
+    def _require_single_witness_node(self) -> Self:
+        if self.witness and (self.nodes not in (None, 1) or self.gateways or self.gateway):
+            raise ValueError("a witness host runs one node and no gateway")
+        return self
 
     def format_address(self, port: int) -> str:
         return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
@@ -124,6 +132,15 @@ class Description(SettingsTable):
         return self
 
     @model_validator(mode="after")
+    def _require_two_full_hosts(self) -> Self:
+        full_hosts = sum(not each.witness for each in self.hosts.values())
+        if full_hosts < min(FULL_VOTERS_MIN, len(self.hosts)):
+            raise ValueError(
+                f"hosts: a witness needs {FULL_VOTERS_MIN} other hosts that store mail"
+            )
+        return self
+
+    @model_validator(mode="after")
     def _require_known_backup_host(self) -> Self:
         if self.backup is not None and self.backup.host not in self.hosts:
             raise ValueError(f"backup.host: there is no host {self.backup.host}")
@@ -141,10 +158,10 @@ class Description(SettingsTable):
         return PurePosixPath(self.tls_certificate).is_absolute()
 
     def count_nodes(self, host: HostDescription) -> int:
-        return host.nodes or self._count_processes(host)
+        return 1 if host.witness else host.nodes or self._count_processes(host)
 
     def count_gateways(self, host: HostDescription) -> int:
-        return host.gateways or self._count_processes(host)
+        return 0 if host.witness else host.gateways or self._count_processes(host)
 
     def _count_processes(self, host: HostDescription) -> int:
         return min(max(1, (host.cores or self.cores) // CORES_PER_NODE), PROCESSES_MAX)

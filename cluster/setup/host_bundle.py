@@ -71,7 +71,9 @@ def assemble(
                 read_key(directory.certs / f"{each.name}{suffix}"),
                 _FOR_ROOT if each.is_for_root else _FOR_SERVICES,
             )
-    if not description.is_tls_on_hosts:
+    serves_mail = not plan.host.witness
+    uses_host_tls = serves_mail and description.is_tls_on_hosts
+    if serves_mail and not uses_host_tls:
         certificate, key = _read_tls_files(description, directory)
         files.add(paths.TLS_CERTIFICATE, certificate)
         files.add(paths.TLS_KEY, key)
@@ -79,7 +81,8 @@ def assemble(
     services = [_add_process(files, each, directory) for each in processes]
     backup_store = plan.backup.store if plan.backup is not None else ""
     for path, content in host_files.system_files(backup_store=backup_store).items():
-        files.add(path, content, _FOR_ALL)
+        if serves_mail or not path.startswith("/etc/fail2ban/"):
+            files.add(path, content, _FOR_ALL)
     manifest = Manifest(
         cluster_id=plan.cluster_map.cluster_id,
         serial=0,
@@ -92,10 +95,10 @@ def assemble(
         ),
         files=tuple(files.entries.values()),
         services=tuple(services),
-        tls_certificate=description.tls_certificate if description.is_tls_on_hosts else "",
-        tls_key=description.tls_key if description.is_tls_on_hosts else "",
+        tls_certificate=description.tls_certificate if uses_host_tls else "",
+        tls_key=description.tls_key if uses_host_tls else "",
         backup_store="" if plan.backup is not None and plan.backup.is_bucket else backup_store,
-        **_build_postfix_fields(description),
+        **(_build_postfix_fields(description) if serves_mail else {}),
     )
     return HostBundle(manifest, files.members)
 

@@ -43,6 +43,10 @@ class HostPlan:
 
     @property
     def servers(self) -> list[str]:
-        """The addresses from which this host fetches the cluster map: one node of every host."""
+        """The addresses from which this host fetches the cluster map: one of every full host."""
         hosts = sorted(self.description.hosts.values(), key=lambda each: each is not self.host)
-        return [list_nodes_at(self.cluster_map, each.address)[0].address for each in hosts]
+        return [
+            list_nodes_at(self.cluster_map, each.address)[0].address
+            for each in hosts
+            if not each.witness
+        ]

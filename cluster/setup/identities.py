@@ -48,10 +48,13 @@ def list_for_host(plan: HostPlan) -> list[CertificateRequest]:
         return CertificateRequest(f"{name}-{plan.name}", role, name, accounts, is_for_root)
 
     names = [f"node-{node.id}" for node in plan.nodes]
-    requests = [
-        *(CertificateRequest(name, Role.NODE, name) for name in names),
+    for_mail = (
         request("gateway", Role.SERVICE if plan.may_have_old_nodes else Role.GATEWAY),
         request("doctor", Role.SERVICE, (DOCTOR_ACCOUNTS,), is_for_root=True),
+    )
+    requests = [
+        *(CertificateRequest(name, Role.NODE, name) for name in names),
+        *(() if plan.host.witness else for_mail),
         request("auditor", Role.AUDITOR, is_for_root=True),
     ]
     if plan.host.router is not None:

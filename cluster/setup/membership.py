@@ -81,6 +81,14 @@ def _check_host(name: str, host: HostDescription, cluster_map: cluster_pb2.Clust
                 f"{node.address}",
                 "add the new machine under another name, and then remove the old one",
             )
+        if node in own and node.witness != host.witness:
+            raise SettingsError(
+                f"the description and the cluster disagree on whether {name} is a witness",
+                f"run `mailraft node promote {node.name}` first, or add "
+                f"--set hosts.{name}.witness=true"
+                if node.witness
+                else f"a full node cannot become a witness; add --unset hosts.{name}.witness",
+            )
         if node in own and host.zone and node.zone != host.zone:
             raise SettingsError(
                 f"the zone of {name} cannot change to {host.zone}, because it already has nodes"
@@ -119,6 +127,7 @@ def _plan_host(
             zone=zone,
             state=cluster_pb2.NODE_STATE_ACTIVE,
             weight_milli=1000,
+            witness=host.witness,
         )
         for _ in range(missing)
     ]
@@ -172,7 +181,7 @@ def has_same_layout(first: cluster_pb2.ClusterMap, second: cluster_pb2.ClusterMa
     def summarize(cluster_map: cluster_pb2.ClusterMap) -> object:
         groups = (cluster_map.meta, *cluster_map.shards)
         return (
-            [(each.id, each.address) for each in list_members(cluster_map)],
+            [(each.id, each.address, each.witness) for each in list_members(cluster_map)],
             [sorted((each.replica_id, each.role) for each in group.replicas) for group in groups],
             cluster_map.feature_level,
         )

@@ -26,6 +26,7 @@ from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.process import compose, settings
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
+from mailraft.node.common.interfaces import is_witness
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import AnyCredentials
 
@@ -88,7 +89,7 @@ def judge(
         if len(responding) + 1 < majority and shard in leaderless:
             continue  # The shard has no majority with this node either.
         target = max(
-            (earlier[shard, n].applied_index for n in others if (shard, n) in earlier), default=0
+            (_get_progress(earlier[shard, n]) for n in others if (shard, n) in earlier), default=0
         )
         problems = {each: _find_problem(later.get((shard, each)), target) for each in others}
         if sum(not each for each in problems.values()) < majority:
@@ -130,12 +131,17 @@ def _list_other_voters(cluster_map: cluster_pb2.ClusterMap, node: int) -> dict[i
     return {shard: sorted(nodes - {node}) for shard, nodes in voters.items() if node in nodes}
 
 
+def _get_progress(position: peer_service_pb2.GetPositionResponse) -> int:
+    """Return the applied index, or the end of the log for a witness, which applies nothing."""
+    return position.last_index if is_witness(position.replica) else position.applied_index
+
+
 def _find_problem(position: peer_service_pb2.GetPositionResponse | None, target: int) -> str:
     if position is None:
         return "does not respond"
     if position.amnesic:
         return "is rejoining"
-    return "is catching up" if position.applied_index < target else ""
+    return "is catching up" if _get_progress(position) < target else ""
 
 
 async def _fetch_positions(pool: NodePool, node: int) -> Positions:

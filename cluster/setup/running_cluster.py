@@ -61,7 +61,11 @@ class RunningCluster:
             async with AdminClient(self.address, self.credentials) as admin:
                 for node in nodes:
                     request = cluster_pb2.Node(
-                        name=node.name, address=node.address, zone=node.zone, host=node.host
+                        name=node.name,
+                        address=node.address,
+                        zone=node.zone,
+                        host=node.host,
+                        witness=node.witness,
                     )
                     await admin.add_node(request)
                 return await self._fetch_map(admin)

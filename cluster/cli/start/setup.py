@@ -43,6 +43,14 @@ def setup(
         list[str] | None,
         _option("--host", "NAME=ADDRESS[@ZONE]", "Add a host; may be repeated."),
     ] = None,
+    witnesses: Annotated[
+        list[str] | None,
+        _option(
+            "--witness",
+            "NAME=ADDRESS[@ZONE]",
+            "Add a witness host, which gives two hosts a third vote and stores no mailboxes.",
+        ),
+    ] = None,
     domains: Annotated[
         list[str] | None, _option("--domain", "DOMAIN", "Add a mail domain; may be repeated.")
     ] = None,
@@ -156,7 +164,7 @@ def setup(
             "tls_key": tls_key and _rebase(tls_key, directory),
             "cores": cores,
             "shards": shards,
-            "hosts": hosts and _parse_hosts(hosts),
+            "hosts": _parse_hosts(hosts or [], witnesses or []) or None,
             "backup": backup and _parse_backup(backup),
         }
         changes = DescriptionChanges(
@@ -190,16 +198,19 @@ def _rebase(path: str, directory: Path) -> str:
     return path if Path(path).is_absolute() else os.path.relpath(path, directory.resolve())
 
 
-def _parse_hosts(texts: list[str]) -> dict[str, dict[str, str]]:
-    hosts = {}
-    for text in texts:
+def _parse_hosts(texts: list[str], witness_texts: list[str]) -> dict[str, dict[str, str | bool]]:
+    hosts: dict[str, dict[str, str | bool]] = {}
+    for text in (*texts, *witness_texts):
+        option = "--witness" if text in witness_texts else "--host"
         name, _, rest = text.partition("=")
         address, _, zone = rest.partition("@")
         if not name or not address:
-            raise SettingsError(f"bad --host {text!r}", "use NAME=ADDRESS, as in mail1=10.0.0.1")
+            raise SettingsError(f"bad {option} {text!r}", "use NAME=ADDRESS, as in mail1=10.0.0.1")
         if name in hosts:
-            raise SettingsError(f"--host names {name} twice")
+            raise SettingsError(f"{option} names {name} twice")
         hosts[name] = {"address": address.strip("[]"), **({"zone": zone} if zone else {})}
+        if text in witness_texts:
+            hosts[name]["witness"] = True
     return hosts
 
 

@@ -1,0 +1,71 @@
+"""Tests of witness hosts in `mailraft setup`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.setup import quorum
+from mailraft.internal.v1.peer_service_pb2 import GetPositionResponse as Position
+from mailraft.node.common.interfaces import replica_id
+from meta_driver import make_initial_map
+from setup_runs import Administrator, get_address, name_hosts
+
+WITNESS = f"--witness=third={get_address(3)}"
+
+
+@pytest.fixture
+def admin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Administrator:
+    """Return the administrator's machine."""
+    return Administrator(tmp_path, monkeypatch)
+
+
+def test_a_witness_host_runs_only_its_node(admin: Administrator) -> None:
+    """Its bundle has no gateway, no Postfix settings, and no key that can read or serve mail."""
+    report = admin.create(*name_hosts(1, 2), WITNESS, "--cores=6")
+    assert [(len(e["nodes"]), e["gateways"]) for e in report["hosts"]] == [(2, 2), (2, 2), (1, 0)]
+    manifest = admin.open_bundle("third").manifest
+    assert [each.kind for each in manifest.services] == ["node"]
+    assert not manifest.postfix_main
+    names = {Path(each.path).name for each in manifest.files}
+    assert {each for each in names if each.endswith(".key")} == {
+        "node-5.key",
+        "auditor.key",
+        "log.key",
+    }
+    assert not names & {"privkey.pem", "mailraft.conf"}
+    for shard in mapfile.load(admin.directory / "map.json").shards:
+        assert [each.node_id for each in shard.replicas if each.witness] == [5]
+
+
+@pytest.mark.parametrize(
+    ("option", "reason"),
+    [
+        ("--unset=hosts.third.witness", "disagree on whether third is a witness"),
+        ("--set=hosts.mail2.witness=true", "a witness needs 2 other hosts"),
+        ("--set=hosts.third.gateways=1", "one node and no gateway"),
+    ],
+)
+def test_a_contradictory_description_is_rejected(
+    admin: Administrator, option: str, reason: str
+) -> None:
+    """The description alone neither promotes a witness nor makes a full node one."""
+    admin.create(*name_hosts(1, 2), WITNESS)
+    assert reason in admin.read_error(option)
+
+
+@pytest.mark.parametrize(
+    ("applied", "stored", "reason"),
+    [(10, 10, ""), (9, 10, "n2 is catching up"), (10, 9, "n3 is catching up")],
+)
+def test_a_restart_waits_for_the_log_of_the_witness(applied: int, stored: int, reason: str) -> None:
+    """A witness applies nothing, so the end of its log is compared with the other replica."""
+    positions = {
+        2: Position(applied_index=applied),
+        3: Position(replica=replica_id(3, 1, witness=True), last_index=stored),
+    }
+    sample = {(shard, node): each for shard in range(2) for node, each in positions.items()}
+    verdict = quorum.judge(make_initial_map(3, 1), 1, sample, sample, ())
+    assert verdict.obstacle.partition("because ")[2] == reason
