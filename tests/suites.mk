@@ -17,7 +17,8 @@ ALL_SUITES := test-slow cluster faults witness-faults quorum backup runbooks ale
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
-	backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
+	backup contract debug_bundle growing large_messages leaders load readers_mutants rotation \
+	witness_operations,\
 	tests/system/cluster/test_$(subject).py)
 CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py))
 SMOKE_TESTS := \

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from mailraft.cluster.control.moves import is_caught_up
 from mailraft.cluster.control.node_jobs import META_REPLICATION
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.topology.zones import PlacementNode
 from mailraft.cluster.control.upgrades import get_enabled_level
 from mailraft.internal.v1 import control_pb2
-from mailraft.node.common.interfaces import META_GROUP, get_node_number
+from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2
@@ -19,6 +20,8 @@ from mailraft.v1 import admin_pb2, cluster_pb2
 CLOCK_OFF_MS_MAX = 10_000
 # The event loop lag that raises an alarm: about 100 times that of a healthy node.
 LOOP_LAG_ALARM_MS = 1_000
+# A witness briefly keeps a few entries of each shard even while all replicas are healthy.
+RETAINED_ALARM_ENTRIES = 1_000
 LISTED_SHARDS_MAX = 5
 # Keyed by group and replica ID, because a node may still hold an earlier incarnation of a replica.
 Reports = Mapping[tuple[int, int], control_pb2.ReplicaReport]
@@ -203,10 +206,17 @@ def _iter_node_alarms(
             "node-too-old",
             f"runs {version}: at level {get_enabled_level(observed)} the other nodes reject it",
         )
-    for kind, message, shards in _iter_data_alarms(report, differing):
+    for kind, message, shards in (
+        *_iter_data_alarms(report, differing),
+        *_iter_witness_alarms(observed, report),
+    ):
         yield alarm(kind, message, shards)
     usage = DiskUsage(report.disk_total_bytes, report.disk_free_bytes)
-    if report.disk_full:
+    if report.disk_full and node.witness:
+        yield alarm(
+            "disk-full", "has a full disk: new mail is rejected while a full replica is down"
+        )
+    elif report.disk_full:
         yield alarm("disk-full", "has a full disk: it rejects new mail and accepts only deletions")
     elif is_nearly_full(usage):
         yield alarm("disk-nearly-full", f"has {usage.used_ratio:.0%} of its disk used")
@@ -245,6 +255,28 @@ def _iter_data_alarms(
             f"has diverged from its peers in {_format_shards(differs)}",
             differs,
         )
+
+
+def _iter_witness_alarms(
+    observed: ClusterObservation, report: control_pb2.ReportResponse
+) -> Iterator[tuple[str, str, list[int]]]:
+    """Yield an alarm if a node's witnesses keep many entries for full replicas that are behind."""
+    retained: dict[int, int] = {}
+    behind: set[int] = set()
+    for each in report.replicas:
+        leader = observed.find_leader(each.group) if each.retained_entries else None
+        for voter in leader.configuration.voters if leader is not None else ():
+            assert leader is not None
+            if not is_witness(voter) and not is_caught_up(observed, leader, voter):
+                retained[each.group] = each.retained_entries
+                behind.add(get_node_number(voter))
+    if (total := sum(retained.values())) >= RETAINED_ALARM_ENTRIES:
+        names = ", ".join(each.name for each in observed.map.nodes if each.id in behind)
+        text = (
+            f"keeps {total} log entries until {names} has caught up, and has "
+            f"{report.disk_free_bytes >> 20} MiB of free disk space"
+        )
+        yield "witness-log-growing", text, sorted(retained)
 
 
 def _filter_groups(

@@ -58,6 +58,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of its disk is free"
 
+      - alert: MailraftWitnessLogGrowing
+        expr: sum by (instance) (min_over_time(mailraft_shard_witness_retained_entries[5m])) > 1000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the witness {{ $labels.instance }} keeps {{ $value }} log entries for a full replica that is behind"
+
       - alert: MailraftReplicaDiverged
         expr: mailraft_shard_diverged_replicas > 0
         labels: {severity: critical}

@@ -25,6 +25,18 @@ tests:
         alertname: MailraftShardWithoutLeader
         exp_alerts: []
 
+  - name: one witness keeps a growing log, another discards its entries
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_shard_witness_retained_entries{shard="1", instance="n3"}', values: "2000x20"}
+      - {series: 'mailraft_shard_witness_retained_entries{shard="2", instance="n4"}', values: "2000 0 2000 0 2000 0 2000 0 2000 0 2000"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: MailraftWitnessLogGrowing
+        exp_alerts:
+          - exp_labels: {instance: n3, severity: warning}
+            exp_annotations: {summary: "the witness n3 keeps 2000 log entries for a full replica that is behind"}
+
   - name: a shard lost its leader, another did not
     interval: 5s
     input_series:

@@ -99,6 +99,7 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from self._collect_shards()
+        yield from self._collect_witnesses()
         yield from self._collect_snapshots()
         yield from self._collect_disk()
         yield from self._collect_repairs()
@@ -165,6 +166,17 @@ class NodeCollector(Collector):
                 behind.add_metric([str(group), str(get_node_number(other))], missing)
         yield from (leading, term, lag, last, waiting, age, in_flight, size, stopped, behind)
         yield leases
+
+    def _collect_witnesses(self) -> Iterator[Metric]:
+        retained = _shard_gauge(
+            "witness_retained_entries",
+            "Log entries that the witness on this node keeps until all full replicas have them.",
+        )
+        for group, replica in self._runtime.replicas.items():
+            if replica.is_witness and not replica.stopped:
+                base_index, last_index = self._runtime.store.log_range(group)
+                retained.add_metric([str(group)], last_index - base_index)
+        yield retained
 
     def _collect_snapshots(self) -> Iterator[Metric]:
         sent = self._snapshots

@@ -146,6 +146,8 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             return report
         if replica.is_witness:  # It applies nothing, so its progress is its commit index.
             report.applied_index = status.commit_index
+            base_index, last_index = self._store.log_range(group)
+            report.retained_entries = last_index - base_index
         report.amnesic = position.rejoining
         report.last_index = status.last_index
         report.configuration.CopyFrom(

@@ -10,8 +10,18 @@ from tests.sim.watch import PropertyError
 
 from mailraft.cluster.control.observed import ChangeMembersAction
 from mailraft.internal.v1 import control_pb2, raft_pb2
-from mailraft.node.common.interfaces import Configuration, GroupId, ReplicaId, get_node_number
-from mailraft.node.consensus.membership import PROMOTION_LAG_ENTRIES, validate_change
+from mailraft.node.common.interfaces import (
+    Configuration,
+    GroupId,
+    ReplicaId,
+    get_node_number,
+    is_witness,
+)
+from mailraft.node.consensus.membership import (
+    FULL_VOTERS_MIN,
+    PROMOTION_LAG_ENTRIES,
+    validate_change,
+)
 from mailraft.node.consensus.messages import ChangeConfiguration
 from mailraft.v1 import cluster_pb2
 
@@ -28,6 +38,7 @@ class SimGroup:
         self.configuration = self.committed = Configuration(1, voters)
         self.term, self.leader, self.last_index = 1, shard.replicas[0].replica_id, LOG_ENTRIES
         self.match = dict.fromkeys(voters, LOG_ENTRIES)
+        self.configuration_index = 0
         self.ever_voted = set(voters)
         # The replicas that lost their data and are not counted.
         self.rejoining: set[ReplicaId] = set()
@@ -36,7 +47,7 @@ class SimGroup:
 
     def __str__(self) -> str:
         configuration = self.configuration
-        names = [f"{get_node_number(each)}" for each in configuration.voters]
+        names = [f"{get_node_number(r)}{'w' * is_witness(r)}" for r in configuration.voters]
         learners = [f"({get_node_number(each)})" for each in configuration.learners]
         sign = "" if configuration == self.committed else "?"
         members = " ".join(names + learners)
@@ -57,6 +68,10 @@ class SimGroup:
             voters = self.configuration.voters
             live = [each for each in voters if nodes[get_node_number(each)].serves(self.id, each)]
         if len(live) <= len(voters) // 2:
+            return
+        # A witness that wins an election reports no leader until it has passed on its log.
+        live = [each for each in live if not is_witness(each)]
+        if not live:
             return
         if not self.leader or (restless and random.random() < 0.02):
             if random.random() < 0.5:
@@ -92,12 +107,22 @@ class SimGroup:
                 return False
             if replica in self.rejoining:
                 return False
+        if set(current.voters) - set(request.voters) and any(map(is_witness, current.voters)):
+            full_voters = [each for each in request.voters if not is_witness(each)]
+            if (
+                sum(self.match[r] >= self.configuration_index for r in full_voters)
+                < FULL_VOTERS_MIN
+            ):
+                return False
+        self.configuration_index = self.last_index
         self.configuration = Configuration(current.version + 1, request.voters, request.learners)
         for replica in self.members:
             self.match.setdefault(replica, 0)
         return True
 
     def transfer_leadership(self, to: ReplicaId, nodes: Mapping[int, ControlNode]) -> None:
+        if is_witness(to):
+            raise PropertyError(f"a witness does not lead: {self} is transferred to one")
         if to in self.configuration.voters and nodes[get_node_number(to)].serves(self.id, to):
             self.term, self.leader = self.term + 1, to
 

@@ -27,7 +27,14 @@ from mailraft.cluster.control.observed import (
 from mailraft.cluster.control.plan import plan
 from mailraft.cluster.control.topology import mapfile
 from mailraft.internal.v1 import control_pb2, meta_pb2
-from mailraft.node.common.interfaces import META_GROUP, Entry, EntryKind, Proposal, get_node_number
+from mailraft.node.common.interfaces import (
+    META_GROUP,
+    Entry,
+    EntryKind,
+    Proposal,
+    get_node_number,
+    is_witness,
+)
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 STEP_S = 0.5
@@ -54,9 +61,12 @@ class ControlWorld:
     """A simulated cluster with a controller.
 
     `hosts` names the host of each node, starting with node 1. An empty name means a separate host.
+    `witnesses` are the numbers of the witness nodes.
     """
 
-    def __init__(self, seed: int, hosts: Sequence[str], shards: int) -> None:
+    def __init__(
+        self, seed: int, hosts: Sequence[str], shards: int, witnesses: Sequence[int] = ()
+    ) -> None:
         self.random = Random(seed)
         self.step_number = 0
         self.faults = False
@@ -73,6 +83,7 @@ class ControlWorld:
                     host=host,
                     weight_milli=1_000,
                     state=_ACTIVE,
+                    witness=number in witnesses,
                 )
                 for number, host in enumerate(hosts, 1)
             ],
@@ -163,9 +174,9 @@ class ControlWorld:
         active = meta_pb2.SetNodeState(node_id=number, state=_ACTIVE)
         self.decide(meta_pb2.MetaCommand(set_node_state=active))
 
-    def add_node(self) -> int:
+    def add_node(self, *, witness: bool = False) -> int:
         number = max(self.nodes) + 1
-        node = cluster_pb2.Node(name=f"n{number}", address=f"n{number}:1")
+        node = cluster_pb2.Node(name=f"n{number}", address=f"n{number}:1", witness=witness)
         reply = self.decide(meta_pb2.MetaCommand(admit_node=meta_pb2.AdmitNode(node=node)))
         assert reply.node.id == number
         self.nodes[number] = ControlNode(number)
@@ -404,7 +415,9 @@ class ControlWorld:
             return is_reported and self._too_few(lost)
         active = {node.id for node in self.map.nodes if node.state == _ACTIVE} - {*lost}
         return job.activity == "waiting for other nodes that can lead" and any(
-            active.isdisjoint(map(get_node_number, group.committed.voters))
+            active.isdisjoint(
+                get_node_number(r) for r in group.committed.voters if not is_witness(r)
+            )
             for group in self.groups.values()
             if get_node_number(group.leader) == job.spec.drain.node_id
         )

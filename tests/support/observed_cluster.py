@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from mailraft.cluster.control.meta.settings import DEFAULTS
@@ -14,7 +15,7 @@ GIB = 1 << 30
 SHARDS = 2
 
 
-def make_observation(nodes: int = 3) -> ClusterObservation:
+def make_observation(nodes: int = 3, witnesses: Sequence[int] = ()) -> ClusterObservation:
     """Return an observation of a healthy cluster: n1 leads all groups and all reports are fresh."""
     cluster_map = mapfile.make(
         [
@@ -24,6 +25,7 @@ def make_observation(nodes: int = 3) -> ClusterObservation:
                 address=f"h{number}:7400",
                 state=cluster_pb2.NODE_STATE_ACTIVE,
                 weight_milli=1000,
+                witness=number in witnesses,
             )
             for number in range(1, nodes + 1)
         ],

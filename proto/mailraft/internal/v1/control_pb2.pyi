@@ -145,6 +145,7 @@ class ReplicaReport(_message.Message):
     DIFFERING_FIELD_NUMBER: _builtins.int
     FETCHING_FIELD_NUMBER: _builtins.int
     AMNESIC_FIELD_NUMBER: _builtins.int
+    RETAINED_ENTRIES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica_id: _builtins.int
     stopped: _builtins.bool
@@ -167,6 +168,8 @@ class ReplicaReport(_message.Message):
     """True if the replica is rejoining after a possible disk loss. It may have forgotten votes and
     acknowledgements, so its vote and its log do not count toward a quorum.
     """
+    retained_entries: _builtins.int
+    """For a witness: the number of log entries that it keeps."""
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The configuration that is in effect on this replica, whether or not it is committed."""
@@ -197,10 +200,11 @@ class ReplicaReport(_message.Message):
         differing: _abc.Iterable[_builtins.int] | None = ...,
         fetching: _builtins.bool = ...,
         amnesic: _builtins.bool = ...,
+        retained_entries: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "differing", b"differing", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "size_bytes", b"size_bytes", "stopped", b"stopped", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "differing", b"differing", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "retained_entries", b"retained_entries", "size_bytes", b"size_bytes", "stopped", b"stopped", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
