@@ -131,7 +131,7 @@ class BucketStore:
                     self._cancel(name, etag)
 
     def collect_reservations(self, *, dry_run: bool = False) -> Sequence[BackupReservation]:
-        reservations = []
+        reservations = list[BackupReservation]()
         with _translate_errors():
             for name, size_bytes in self._bucket.list("clusters"):
                 if _is_placeholder(name, size_bytes):
