@@ -169,7 +169,7 @@ def setup(
         }
         changes = DescriptionChanges(
             values=merge(
-                {name: value for name, value in values.items() if value not in (None, [])},
+                {name: value for name, value in values.items() if value is not None},
                 *map(_parse_assignment, assignments or ()),
             ),
             added_domains=domains or (),

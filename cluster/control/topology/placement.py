@@ -303,7 +303,7 @@ def _iter_moves(
         # another through valid sets only, so the best pair never violates the rules.
         add, remove = min(
             itertools.product(adds, removes),
-            key=lambda pair: _rank_exchange(*pair, holders, nodes),
+            key=lambda pair: _rank_exchange(pair[0], pair[1], holders, nodes),
         )
         holders[holders.index(remove)] = add
         adds.remove(add)

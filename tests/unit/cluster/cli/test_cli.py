@@ -74,6 +74,7 @@ COMMANDS = [
     ("node", "decommission"),
     ("node", "drain"),
     ("node", "list"),
+    ("node", "promote"),
     ("node", "remove"),
     ("node", "status"),
     ("node", "undrain"),
