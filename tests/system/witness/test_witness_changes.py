@@ -53,7 +53,8 @@ async def test_every_machine_is_replaced(cluster: LocalCluster) -> None:
             await replace_lost_node(cluster, operator, load, node)
             for node in (FULL_NODES[0], WITNESS, FULL_NODES[1])
         ]
-        await verify_run("every machine is replaced", cluster, load)
+        remark = f"outage began at {load.history.longest_outage()[1]:+.1f} s"
+        await verify_run("every machine is replaced", cluster, load, remark)
     await assert_layout(cluster, [first, second], [witness])
 
 

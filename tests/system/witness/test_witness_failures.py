@@ -109,6 +109,7 @@ async def test_each_disk_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     """
     monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as cluster:
+        await cluster.wait_ready()
         await fail_each_node(cluster, "disk lost", lose_disk, ROUNDS)
 
 
