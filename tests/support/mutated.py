@@ -115,6 +115,6 @@ def _iter_functions(module: ModuleType, owner: object) -> Iterator[FunctionType]
         if getattr(value, "__module__", "") != module.__name__:
             continue
         if isinstance(value, FunctionType):
-            yield value
+            yield inspect.unwrap(value)  # A decorator's wrapper has the same name.
         elif isinstance(value, type):
             yield from _iter_functions(module, value)

@@ -6,7 +6,7 @@ majority of the voters has it.
 The simulation follows Raft's rules without its messages and timers, which the rest of tests/sim
 covers: a leader has all committed entries, an uncommitted log tail may be replaced, and a rejoining
 replica neither votes nor counts towards a majority. A lagging member catches up from the log or
-from a snapshot.
+from a snapshot. A witness follows the rules in witnesses.py.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from random import Random
 
 from tests.sim.disasters.clock import SimulatedWallClock
 from tests.sim.disasters.nodes import GROUP, FakeClusterView, SimulatedNode
+from tests.sim.disasters.witnesses import WitnessLogs
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import (
@@ -30,8 +31,10 @@ from mailraft.node.common.interfaces import (
     GroupId,
     InstallSnapshot,
     LogBase,
+    ReplicaId,
     TruncateLog,
     get_node_number,
+    is_witness,
     replica_id,
 )
 from mailraft.node.engine.records import encode_configuration
@@ -58,20 +61,23 @@ class SimulatedCluster:
         rng: Random,
         *,
         size: int = 3,
+        witness: bool = False,
         proposed: Callable[[int, int], None] = lambda *_: None,
         applied: Callable[[SimulatedNode, Entry], None] = lambda *_: None,
     ) -> None:
         """Start the nodes and elect a leader.
 
-        `proposed` is called with the index and term of each command, and `applied` with each entry
-        that a leader applies.
+        If `witness` is set, the last node is a witness. `proposed` is called with the index and
+        term of each command, and `applied` with each entry that a leader applies.
         """
         self.id, self.clock, self.rng = name, clock, rng
         self._directory = directory
         self._on_proposed, self._on_applied = proposed, applied
         self.epoch = 1
         self.leader: SimulatedNode | None = None
-        self.configuration = Configuration(1, tuple(replica_id(n, 1) for n in range(1, size + 1)))
+        voters = (replica_id(n, 1, witness=witness and n == size) for n in range(1, size + 1))
+        self.configuration = Configuration(1, tuple(voters))
+        self._witness_logs = WitnessLogs(self)
         self.nodes: dict[int, SimulatedNode] = {}
         self.unreachable: set[int] = set()  # members that are currently unreachable
         for number in range(1, size + 1):
@@ -85,6 +91,9 @@ class SimulatedCluster:
         """Return the nodes of the current configuration that have not been permanently lost."""
         numbers = [get_node_number(each) for each in self.configuration.voters]
         return [self.nodes[number] for number in numbers if number in self.nodes]
+
+    def list_full_members(self) -> list[SimulatedNode]:
+        return [each for each in self.members() if not each.is_witness]
 
     @property
     def serves(self) -> bool:
@@ -104,13 +113,32 @@ class SimulatedCluster:
             for each in participants
             if self._is_majority([end for end in log_ends if end <= each.log_end])
         ]
-        self.leader = leader = self.rng.choice(candidates)
-        term = 1 + max(each.state.hard_state.term for each in participants)
-        for each in participants:
-            each.follow(term, leader)
+        self._start_term(self.rng.choice(candidates), participants)
+        if not self._hand_over(participants):
+            self.leader = None
+            return False
         self._append(EntryKind.NOOP)
         self.replicate_to_all()
         return True
+
+    def _start_term(self, leader: SimulatedNode, participants: list[SimulatedNode]) -> None:
+        self.leader = leader
+        self._witness_logs.match_indexes.clear()
+        term = 1 + max(each.state.hard_state.term for each in participants)
+        for each in participants:
+            each.follow(term, leader)
+
+    def _hand_over(self, participants: list[SimulatedNode]) -> bool:
+        """Let a full voter take over if a witness leads, and return whether a full voter leads."""
+        leader = self.leader
+        assert leader is not None
+        if not leader.is_witness:
+            return True
+        targets = [e for e in participants if not e.is_witness and not _needs_snapshot(leader, e)]
+        if targets:
+            self.replicate_to(targets[0])
+            self._start_term(targets[0], participants)
+        return bool(targets)
 
     def replicate_to_all(self) -> None:
         """Replicate the committed entries to every reachable member."""
@@ -125,7 +153,10 @@ class SimulatedCluster:
         assert leader is not None
         node.follow(leader.replica.leadership.term, leader)
         first, last = leader.store.log_range(GROUP)
-        if node.store.log_range(GROUP)[1] < first:
+        if node.is_witness:
+            if not self._witness_logs.skip(node):
+                return
+        elif _needs_snapshot(leader, node):
             _send_snapshot(leader, node)
         begin, end = node.store.log_range(GROUP)
         at = min(end, last)
@@ -138,6 +169,9 @@ class SimulatedCluster:
             node.store.write([AppendEntries(GROUP, tuple(entries))])
         node.store.flush()
         node.apply(min(leader.commit, node.store.log_range(GROUP)[1]))
+        self._witness_logs.record_match(node)
+        if node.is_witness:
+            self._witness_logs.discard(node)
 
     def refill(self, node: SimulatedNode, share: float) -> None:
         """Send a rejoining member the fraction `share` of its missing entries.
@@ -146,9 +180,10 @@ class SimulatedCluster:
         """
         assert self.leader is not None
         last = self.leader.commit
-        at = node.applied
-        self.replicate_to(node, upto=at + max(1, round((last - at) * share)) if at < last else 0)
-        if node.applied >= last and not node.is_voting:
+        at = node.commit
+        upto = at + max(1, round((last - at) * share)) if at < last else 0
+        self.replicate_to(node, upto=0 if node.is_witness else upto)
+        if node.commit >= last and not node.is_voting:
             node.store.write([EndRejoin(GROUP)])
             node.store.flush()
 
@@ -161,38 +196,66 @@ class SimulatedCluster:
             if each is self.leader:
                 self.leader = None
 
+    def erase(self, node: SimulatedNode) -> None:
+        """Restart a node with an empty data directory."""
+        node.crash()
+        shutil.rmtree(node.directory)
+        node.start()
+
     def adopt_forced_replica(self, node: SimulatedNode) -> None:
         """Adopt the configuration of a forced replica, update the cluster map and elect it."""
         stored = node.store.load(GROUP)
         known = stored.configurations[-1][1] if stored.configurations else None
         self.configuration = known or stored.base.configuration
+        # Otherwise the replica would count as new, and would vote, if its data were lost later.
+        node.adopted_replicas.update(self.configuration.voters)
         self.epoch += 1
         self.elect()
 
-    def grow(self, count: int) -> None:
-        """Add `count` nodes with up-to-date replicas in a single configuration change."""
+    def grow(self, count: int, *, witness: bool = False) -> None:
+        """Add `count` nodes with up-to-date replicas. If `witness` is set, the last one is one."""
+        numbers = range(self._last_number + 10, self._last_number + 10 + count)
+        new = [replica_id(n, 1, witness=witness and n == numbers[-1]) for n in numbers]
+        self._change_voters(new, removed_node=0)
+
+    def replace(self, lost: SimulatedNode, *, witness: bool) -> SimulatedNode:
+        """Replace the replica of a lost node with one on a new node, and return that node."""
+        number = self._last_number + 1
+        self._change_voters([replica_id(number, 1, witness=witness)], lost.number)
+        return self.nodes[number]
+
+    def promote(self, node: SimulatedNode) -> None:
+        """Replace a node's witness with a full replica."""
+        self._change_voters([replica_id(node.number, self.epoch + 1)], node.number)
+
+    def _change_voters(self, new: list[ReplicaId], removed_node: int) -> None:
+        """Add up-to-date replicas and remove that of a node, in a single configuration change."""
         assert self.leader is not None
-        numbers = range(max(self.nodes) + 10, max(self.nodes) + 10 + count)
-        new = [replica_id(number, 1) for number in numbers]
+        self.replicate_to_all()
+        staying = [v for v in self.configuration.voters if get_node_number(v) != removed_node]
         version = self.configuration.version + 1
-        voters = tuple(sorted((*self.configuration.voters, *new)))
-        self.configuration = Configuration(version, voters)
+        self.configuration = Configuration(version, tuple(sorted((*staying, *new))))
         self.epoch += 1
-        for number in numbers:
-            self._add(number)
+        for number in map(get_node_number, new):
+            if number in self.nodes:
+                self.nodes[number].hosting.apply_map(lambda _group: True)
+                self.nodes[number].commit = 0
+            else:
+                self._add(number)
             self.replicate_to(self.nodes[number])
         payload = encode_configuration(self.configuration).SerializeToString()
         self._append(EntryKind.CONFIGURATION, payload)
 
     def compact(self) -> None:
-        """Remove the applied entries from every member's log."""
-        for each in self.members():
+        """Remove the applied entries from the log of every full replica."""
+        for each in self.list_full_members():
             if each.serves:
                 index, term, _ = each.store.applied(GROUP)
                 base = LogBase(index, term, self.configuration)
                 each.store.write([CompactLog(GROUP, base)])
 
     def _add(self, number: int) -> None:
+        self._last_number = number
         node = self.nodes[number] = SimulatedNode(
             self, number, self._directory / f"{self.id}-n{number}"
         )
@@ -290,12 +353,21 @@ class SimulatedCluster:
         for each in self.configuration.voters:
             cluster_map.nodes.add(id=get_node_number(each), name=f"n{get_node_number(each)}")
             shard.replicas.add(
-                replica_id=each, node_id=get_node_number(each), role=cluster_pb2.REPLICA_ROLE_VOTER
+                replica_id=each,
+                node_id=get_node_number(each),
+                role=cluster_pb2.REPLICA_ROLE_VOTER,
+                witness=is_witness(each),
             )
         if self.leader is not None:
             shard.leader.node_id = self.leader.number
             shard.leader.replica_id = self.leader.replica.replica
         return cluster_map
+
+
+def _needs_snapshot(leader: SimulatedNode, node: SimulatedNode) -> bool:
+    """Return whether a full replica lacks an entry that is no longer in the leader's log."""
+    base = leader.store.log_range(GROUP)[0]
+    return node.applied < base and node.term_at(base) != leader.term_at(base)
 
 
 def _send_snapshot(leader: SimulatedNode, node: SimulatedNode) -> None:

@@ -7,11 +7,12 @@ import traceback
 from dataclasses import dataclass
 from random import Random
 
-from tests.sim.disasters import steps
+from tests.sim.disasters import steps, witness_steps
 from tests.sim.disasters.history import (
     DisasterHistory,
     GuaranteeViolation,
     HistoryCounts,
+    ShardDestroyedError,
     ViolationKind,
 )
 from tests.sim.disasters.memory_stores import use_memory_stores
@@ -20,6 +21,7 @@ from tests.sim.disasters.product import without_pauses
 # The ranges for the number of client steps between two events, and of events per history.
 CLIENT_STEPS = (1, 5)
 EVENTS = (4, 8)
+ALL_STEPS = {**steps.STEPS, **witness_steps.EVENTS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +36,7 @@ class PlannedStep:
 class HistoryPlan:
     seed: int
     steps: tuple[PlannedStep, ...]
+    witness: bool = False  # The shard starts on two full nodes and a witness.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,32 +49,34 @@ class HistoryOutcome:
     fault: GuaranteeViolation | None
 
 
-def draw_plan(seed: int, *only: str) -> HistoryPlan:
+def draw_plan(seed: int, *only: str, witness: bool = False) -> HistoryPlan:
     """Generate a plan that repeats a few kinds of events in random order, so that they interact.
 
     If `only` is given, the plan uses those kinds of events and starts with the first of them.
     """
     rng = Random(seed)
     kinds = list(only) or rng.sample(sorted(steps.EVENTS), rng.choice((2, 3, 3, 4)))
+    if witness and not only:
+        kinds += rng.sample(sorted(witness_steps.EVENTS), rng.choice((2, 3)))
     if not only and rng.random() < 0.3:
         kinds.append("lost majority")  # most failures start with a lost majority
     # Most histories start with a backup, because restores need one and it exposes more failures.
     first = only[0] if only else rng.choice(("backup", "archive", "archive", ""))
-    names = [name for name, (_, weight) in steps.CLIENTS.items() for _ in range(weight)]
     step_names: list[str] = []
     for _ in range(rng.randint(*EVENTS)):
-        step_names += rng.choices(names, k=rng.randint(*CLIENT_STEPS))
+        step_names += rng.choices(steps.CLIENT_NAMES, k=rng.randint(*CLIENT_STEPS))
         step_names.append(first or rng.choice(kinds))
         first = ""
         if rng.random() < 0.5:
             step_names.append(rng.choice((*steps.RECOVERY_STEPS, "backup")))
-    return HistoryPlan(seed, tuple(PlannedStep(name, rng.getrandbits(32)) for name in step_names))
+    planned = tuple(PlannedStep(name, rng.getrandbits(32)) for name in step_names)
+    return HistoryPlan(seed, planned, witness)
 
 
 def run(plan: HistoryPlan) -> HistoryOutcome:
     """Run a plan. A violated guarantee is returned in the outcome and is never raised."""
     with use_memory_stores() as directory, without_pauses():
-        history = DisasterHistory(directory, plan.seed)
+        history = DisasterHistory(directory, plan.seed, witness=plan.witness)
         with history.clock.patch_system_time():
             fault = None
             try:
@@ -90,7 +95,13 @@ async def _run(history: DisasterHistory, plan: HistoryPlan) -> None:
     for step in plan.steps:
         rng = Random(step.draw)
         history.cluster.rng = rng
-        await steps.run_step(history, step.name, rng)
+        try:
+            await steps.run_step(history, step.name, rng, ALL_STEPS)
+        except ShardDestroyedError:
+            history.counts.destroyed = True
+            history.check_backups()
+            await steps.restore_all(history, rng)
+            return
         if rng.random() < 0.7:
             await history.poll()
     rng = Random(plan.seed)
@@ -98,3 +109,5 @@ async def _run(history: DisasterHistory, plan: HistoryPlan) -> None:
     await steps.heal_all(history, rng)
     await history.end()
     await history.check_final_state()
+    if plan.witness:
+        witness_steps.check_disks_are_reclaimed(history)

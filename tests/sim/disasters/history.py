@@ -36,8 +36,9 @@ from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest
 from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.cluster.backup.stream import ArchiveProgress, LogArchiver
+from mailraft.cluster.ops.recovery import LostGroup
 from mailraft.internal.v1.recovery_service_pb2 import SurveyedReplica
-from mailraft.node.common.interfaces import Entry, EntryKind, get_node_number
+from mailraft.node.common.interfaces import Entry, EntryKind, get_node_number, is_witness
 from mailraft.wire import errors
 
 ACCOUNTS = ("alice", "bob")
@@ -58,6 +59,7 @@ class ViolationKind(enum.StrEnum):
     UNDETECTED_BAD_BACKUP = "a backup restores the wrong state, and verify reports no problem"
     DETECTED_BAD_BACKUP = "a backup restores the wrong state, and verify reports it"
     FALSE_ALARM = "verify reports a problem in a correct backup"
+    NOT_RECLAIMED = "a node keeps data that no replica needs"
     UNEXPECTED_ERROR = "an operation that must succeed raised an error"
 
 
@@ -87,6 +89,10 @@ class GuaranteeViolation(
         )
 
 
+class ShardDestroyedError(Exception):
+    """No replica or copy with the accounts remains, so only the backups can restore the shard."""
+
+
 @dataclass(slots=True)
 class ClientCall:
     """A client's call. `done` is set once the account reflects the requested change."""
@@ -101,6 +107,8 @@ class ClientCall:
 class HistoryCounts:
     acknowledged: int = 0  # messages that were acknowledged
     allowed_losses: int = 0  # acknowledged messages that a forced recovery was allowed to lose
+    witness_recoveries: int = 0  # forced recoveries that used the entries of a witness
+    destroyed: bool = False  # the history ended because no full replica remained
     events: Counter[str] = field(default_factory=Counter)
 
 
@@ -110,7 +118,8 @@ class DisasterHistory:
     cluster: SimulatedCluster
     client: SimulatedClient
 
-    def __init__(self, directory: Path, seed: int) -> None:
+    def __init__(self, directory: Path, seed: int, *, witness: bool = False) -> None:
+        self.uses_witness = witness
         self.clock, self.message_factory, self.timeline = (
             SimulatedWallClock(),
             MessageFactory(),
@@ -226,6 +235,7 @@ class DisasterHistory:
             self.directory,
             self.clock,
             Random(self._seed),
+            witness=self.uses_witness,
             proposed=self._proposed,
             applied=self._applied,
         )
@@ -244,9 +254,15 @@ class DisasterHistory:
             await node.run_repairs()
 
     async def recover(self) -> None:
-        """Run `mailraft unsafe recover` after a majority has been permanently lost."""
-        best = max(self.copies())
+        """Run `mailraft unsafe recover` after a majority has been permanently lost.
+
+        Raise ShardDestroyedError if there is nothing to continue from.
+        """
+        best = max(self.copies(), default=(0, 0))
         lost = await plan(self.cluster)
+        if not best[0] and lost is not None and lost.survivor is None:
+            self.log("no full replica remains")
+            raise ShardDestroyedError
         if lost is None or lost.survivor is None:
             description = (
                 f"recovery found no survivor, although a quarantined log reaches index {best[1]}"
@@ -256,8 +272,17 @@ class DisasterHistory:
                 description,
                 len(collect_message_numbers(self.timeline.get_at_index(best[1]).accounts)),
             )
-        chosen = lost.survivor.last_term, lost.survivor.last_index
-        client_call = self._find_calls_in(lost.survivor)
+        if is_witness(lost.survivor.replica_id):
+            raise GuaranteeViolation(ViolationKind.LOST, "recovery would continue from a witness")
+        if not set(ACCOUNTS) <= self.timeline.get_at_index(best[1]).accounts.keys():
+            self.log("the only remaining replica is from before the accounts were created")
+            raise ShardDestroyedError
+        source = lost.leading_witness if lost.witness_span else lost.survivor
+        assert source is not None
+        chosen = source.last_term, source.last_index
+        client_call = self._find_calls_in(source)
+        self._check_witness_is_reported(lost, chosen)
+        self.counts.witness_recoveries += lost.witness_span is not None
         node = await force(self.cluster, lost)
         self.log(f"the operator forces n{node.number}, whose log ends at index {chosen[1]}")
         before = self.timeline.now
@@ -288,6 +313,14 @@ class DisasterHistory:
                 f"a log up to index {best[1]} {where}, with messages {gone}",
                 len(gone),
             )
+
+    def _check_witness_is_reported(self, lost: LostGroup, chosen: tuple[int, int]) -> None:
+        """Check that the operator is warned of a witness's entries that the recovery omits."""
+        for node in self.cluster.members():
+            is_ahead = node.is_witness and node.log_end > chosen
+            if is_ahead and not lost.discards_witness_entries:
+                description = f"the log of the witness n{node.number} is silently discarded"
+                raise GuaranteeViolation(ViolationKind.LOST, description)
 
     def _find_calls_in(self, copy: SurveyedReplica) -> list[tuple[int, ClientCall]]:
         """Return the client calls in a surviving copy's log, with their indexes.
@@ -426,20 +459,30 @@ class DisasterHistory:
         return arrived
 
     def copies(self) -> list[tuple[int, int]]:
-        """Return the last (term, index) of every remaining copy of the shard's log."""
+        """Return the last (term, index) of every remaining copy of the shard's log.
+
+        A witness's log counts only if it continues a full replica or a copy of one.
+        """
         log_ends = []
+        witnesses = [each for each in self.cluster.members() if each.is_witness and each.serves]
         for node in self.cluster.nodes.values():
+            if node.is_witness:
+                continue
             if has_quarantined_copy(node):
                 log_ends.append(node.quarantined_log_end)
             if node.up and not node.replica.stopped:
                 log_ends.append(node.log_end)
-        return log_ends
+        return log_ends + [
+            witness.log_end
+            for witness in witnesses
+            if any(term and witness.term_at(index) == term for term, index in log_ends)
+        ]
 
     # ---- final checks ----------------------------------------------------------------------------
 
     async def check_final_state(self) -> None:
         """Check that every replica and every backup contains the expected messages."""
-        for node in self.cluster.members():
+        for node in self.cluster.list_full_members():
             live = LiveShard(node.store, GROUP)
             try:
                 actual = self.read_all_accounts(live)
@@ -450,6 +493,10 @@ class DisasterHistory:
                 raise GuaranteeViolation.from_difference(
                     ViolationKind.LOST, self.timeline.now.accounts, actual, where
                 )
+        self.check_backups()
+
+    def check_backups(self) -> None:
+        """Check that every backup restores the expected state, and that `verify` agrees."""
         problems = self.backups.problems(self.cluster) if self.promised else []
         for backup in self.promised:
             self.compare_backup(None, backup)

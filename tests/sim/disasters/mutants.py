@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from unittest import mock
 
 from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
 from tests.sim.disasters.history import DisasterHistory, ViolationKind
+from tests.support.mutated import mutated
 
 from mailraft.cluster.backup import create, stream, verify
 from mailraft.cluster.backup.format import archive, manifest
@@ -164,6 +166,7 @@ class DisasterMutant:
     reintroduce: Patches
     kind: ViolationKind
     events: tuple[str, ...]
+    witness: bool = False
 
 
 _REPAIR = ("damaged replica", "damaged store", "lost majority")
@@ -218,11 +221,70 @@ MUTANTS = (
 )
 
 
+def _witness_mutant(
+    description: str, kind: ViolationKind, event: str, module: str, old: str, new: str
+) -> DisasterMutant:
+    reintroduce = partial(mutated, f"mailraft.{module}", (old, new))
+    return DisasterMutant(description, reintroduce, kind, (event,), witness=True)
+
+
+WITNESS_MUTANTS = (
+    _witness_mutant(
+        "a witness discards entries that a full replica lacks",
+        ViolationKind.LOST,
+        "lost disk",
+        "node.consensus.raft",
+        "return min(self.commit_index, *indexes)",
+        "return min(self.commit_index, max(indexes))",
+    ),
+    _witness_mutant(
+        "a witness keeps the bodies of discarded entries",
+        ViolationKind.NOT_RECLAIMED,
+        "outage",
+        "node.engine.writes",
+        "keys.body(group, generation, first), keys.body(group, generation, end)",
+        "keys.body(group, generation, base.index), keys.body(group, generation, end)",
+    ),
+    _witness_mutant(
+        "the repair of a witness waits for it to apply entries",
+        ViolationKind.NOT_RECLAIMED,
+        "damaged store",
+        "node.repair.repairs",
+        "0 if replica.is_witness else ",
+        "",
+    ),
+    _witness_mutant(
+        "a forced recovery omits the log of the witness",
+        ViolationKind.LOST,
+        "loss during repair",
+        "cluster.ops.recovery",
+        "if self.ignores_witness or ",
+        "if True or ",
+    ),
+    _witness_mutant(
+        "a forced recovery does not report the entries that it omits",
+        ViolationKind.LOST,
+        "loss during repair",
+        "cluster.ops.recovery",
+        "return self.leading_witness is not None and self.witness_span is None",
+        "return False",
+    ),
+    _witness_mutant(
+        "a forced recovery continues from a witness",
+        ViolationKind.LOST,
+        "lost majority",
+        "cluster.ops.recovery",
+        " and not is_witness(copy.replica_id)",
+        "",
+    ),
+)
+
+
 def find(mutant: DisasterMutant, seeds: int) -> HistoryOutcome | None:
     """Return the first history that exposes the mutant, or None if no seed does."""
     with mutant.reintroduce():
         for seed in range(seeds):
-            found = run(draw_plan(seed, *mutant.events))
+            found = run(draw_plan(seed, *mutant.events, witness=mutant.witness))
             if found.fault is not None and found.fault.kind is mutant.kind:
                 return found
     return None

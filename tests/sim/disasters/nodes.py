@@ -6,10 +6,11 @@ layer, for which the simulation decides the leader and the commit index.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from mailraft.internal.v1 import recovery_service_pb2
 from mailraft.node.admin.backup import BackupService
 from mailraft.node.common.interfaces import (
     ApplyWrite,
@@ -27,6 +28,7 @@ from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.recovery.service import RecoveryService
+from mailraft.node.recovery.witness_log import read_local_log
 from mailraft.node.repair.copies import KeptCopies
 from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 from mailraft.node.repair.repairs import COMPLETE_CHECKS, RepairManager
@@ -74,7 +76,9 @@ class SimulatedNode:
         self.repairs = RepairManager(
             self.directory, view, runtime, self.hosting, others, self.copies, files
         )
-        self.recovery = RecoveryService(view, runtime, self.hosting, self.copies, "simulated")
+        self.recovery = RecoveryService(
+            view, runtime, self.hosting, self.copies, "simulated", self._read_witness_log
+        )
         self.backup = BackupService(cast("Any", self.cluster), runtime, lambda: 0.0)
         self.commit = self.applied
         self.up = True
@@ -90,11 +94,21 @@ class SimulatedNode:
         for _ in range(COMPLETE_CHECKS + 1):
             await self.repairs.run_round()
 
+    def _read_witness_log(
+        self, request: recovery_service_pb2.ReadWitnessLogRequest
+    ) -> AsyncIterator[recovery_service_pb2.ReadWitnessLogResponse]:
+        witness = self.cluster.nodes[get_node_number(request.span.replica_id)]
+        return read_local_log(witness.store, request)
+
     # ---- the node's replica ----------------------------------------------------------------------
 
     @property
     def replica(self) -> Replica:
         return self.replicas[GROUP]
+
+    @property
+    def is_witness(self) -> bool:
+        return GROUP in self.replicas and self.replica.is_witness
 
     @property
     def applied(self) -> int:
@@ -136,7 +150,7 @@ class SimulatedNode:
     def apply(self, upto: int) -> None:
         """Apply the committed entries up to `upto`, as the runtime does."""
         self.commit = max(self.commit, upto)
-        while self.applied < upto:
+        while self.applied < upto and not self.is_witness:
             for entry in self.store.log(GROUP).entries(self.applied + 1, upto, 1 << 20):
                 result = self.replica.machine.apply(self.replica.view, entry)
                 write = ApplyWrite(GROUP, entry.index, entry.term, result.effects)

@@ -30,6 +30,7 @@ from mailraft.cluster.backup.stream import ArchiveProgress, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.ops import recovery
 from mailraft.internal.v1 import recovery_service_pb2 as pb
+from mailraft.node.common.interfaces import get_node_number
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.files import quarantine
 
@@ -66,7 +67,7 @@ async def force(cluster: SimulatedCluster, lost: recovery.LostGroup) -> Simulate
     """Force the planned survivor as `mailraft unsafe recover` does, and return its node."""
     survivor = lost.survivor
     assert survivor is not None
-    node = cluster.nodes[survivor.replica_id >> 32]
+    node = cluster.nodes[get_node_number(survivor.replica_id)]
     request = pb.ForceRequest(
         cluster_id=cluster.id,
         group=GROUP,
@@ -74,6 +75,7 @@ async def force(cluster: SimulatedCluster, lost: recovery.LostGroup) -> Simulate
         last_index=survivor.last_index,
         last_term=survivor.last_term,
         copy=survivor.copy,
+        witness=lost.witness_span,
     )
     await node.recovery.Force(request, make_context())
     return node

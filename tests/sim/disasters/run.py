@@ -1,4 +1,4 @@
-"""Run many disaster histories and report the results: `make disasters SEEDS=n SEED0=k`."""
+"""Run and report many disaster histories: `make disasters SEEDS=n SEED0=k WITNESS=1`."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ import logging
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import combinations
 
+from tests.sim.disasters import steps, witness_steps
 from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
 from tests.sim.disasters.history import ViolationKind
 from tests.sim.disasters.shrink import shrink
-from tests.sim.disasters.steps import EVENTS
 from tests.support import native_comparison
 
 CHUNK = 10
+EVENTS = (*steps.EVENTS, *witness_steps.EVENTS)
 
 
 @dataclass(slots=True)
@@ -29,6 +31,8 @@ class RunTotals:
     acknowledged: int = 0
     allowed_losses: int = 0
     missing: int = 0
+    witness_recoveries: int = 0
+    destroyed: int = 0
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter)
     # the failing seeds for each kind of violation
     faults: dict[ViolationKind, list[int]] = field(default_factory=dict)
@@ -38,17 +42,19 @@ class RunTotals:
         self.histories += 1
         self.acknowledged += counts.acknowledged
         self.allowed_losses += counts.allowed_losses
+        self.witness_recoveries += counts.witness_recoveries
+        self.destroyed += counts.destroyed
         self.pairs.update(combinations([name for name in EVENTS if counts.events[name]], 2))
         if fault is not None:
             self.missing += fault.missing
             self.faults.setdefault(fault.kind, []).append(outcome.plan.seed)
 
 
-def run_seeds(seeds: Iterable[int]) -> list[HistoryOutcome]:
+def run_seeds(seeds: Iterable[int], *, witness: bool = False) -> list[HistoryOutcome]:
     """Run the history of each seed with logging disabled, and return the outcomes."""
     logging.disable(logging.CRITICAL)
     with native_comparison.compare_with_python():
-        return [run(draw_plan(seed)) for seed in seeds]
+        return [run(draw_plan(seed, witness=witness)) for seed in seeds]
 
 
 def format_failure(outcome: HistoryOutcome) -> str:
@@ -56,15 +62,15 @@ def format_failure(outcome: HistoryOutcome) -> str:
     return "\n".join(
         [
             f"seed {outcome.plan.seed}: {outcome.fault}",
-            f"to reproduce: make disasters SEEDS=1 SEED0={outcome.plan.seed}",
+            f"to reproduce: make disasters SEEDS=1 SEED0={outcome.plan.seed}"
+            + (" WITNESS=1" if outcome.plan.witness else ""),
             *(f"  {line}" for line in outcome.story),
         ]
     )
 
 
-def format_pair_table(pairs: Counter[tuple[str, str]]) -> Iterator[str]:
+def format_pair_table(pairs: Counter[tuple[str, str]], names: Sequence[str]) -> Iterator[str]:
     """Yield the lines of a table that counts the histories containing each pair of events."""
-    names = list(EVENTS)
     yield " " * 23 + "".join(f"{number:5}" for number in range(2, len(names) + 1))
     for row, name in enumerate(names[:-1]):
         cells = [f"{pairs[name, other]:5}" for other in names[row + 1 :]]
@@ -78,13 +84,14 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seeds", type=int, default=150)
     parser.add_argument("--seed0", type=int, default=0)
     parser.add_argument("--workers", type=int, default=2)
+    parser.add_argument("--witness", action="store_true", help="use two nodes and a witness")
     options = parser.parse_args(argv)
     start_s, totals = time.monotonic(), RunTotals()
     end = options.seed0 + options.seeds
     first: dict[ViolationKind, HistoryOutcome] = {}
     with ProcessPoolExecutor(options.workers) as pool:
         chunks = [range(at, min(at + CHUNK, end)) for at in range(options.seed0, end, CHUNK)]
-        for chunk_outcomes in pool.map(run_seeds, chunks):
+        for chunk_outcomes in pool.map(partial(run_seeds, witness=options.witness), chunks):
             for outcome in chunk_outcomes:
                 totals.add(outcome)
                 if outcome.fault is not None:
@@ -92,7 +99,13 @@ def main(argv: list[str]) -> int:
         for failed in pool.map(shrink, first.values()):
             print(format_failure(failed), end="\n\n")
     print("number of histories that contained each pair of events:")
-    print("\n".join(format_pair_table(totals.pairs)))
+    names = EVENTS if options.witness else tuple(steps.EVENTS)
+    print("\n".join(format_pair_table(totals.pairs, names)))
+    if options.witness:
+        print(
+            f"{totals.witness_recoveries:,} forced recoveries used the log of the witness; "
+            f"{totals.destroyed:,} histories lost both full replicas and ended with their backups"
+        )
     for kind, seeds in totals.faults.items():
         print(f"{len(seeds)} times {kind}: seeds {', '.join(map(str, seeds[:10]))}")
     print(

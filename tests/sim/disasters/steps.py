@@ -218,9 +218,11 @@ async def partition_followers(history: DisasterHistory, rng: Random) -> bool:
     return bool(history.cluster.unreachable)
 
 
-async def corrupt_store(history: DisasterHistory, rng: Random) -> bool:
+async def corrupt_store(
+    history: DisasterHistory, rng: Random, node: SimulatedNode | None = None
+) -> bool:
     """Damage a node's store, so that the node restarts with an empty store and is rebuilt."""
-    node = await _choose_node_to_damage(history, rng)
+    node = node or await _choose_node_to_damage(history, rng)
     if node is None:
         return False
     node.quarantined_log_end = node.log_end
@@ -233,9 +235,11 @@ async def corrupt_store(history: DisasterHistory, rng: Random) -> bool:
     return True
 
 
-async def corrupt_replica(history: DisasterHistory, rng: Random) -> bool:
+async def corrupt_replica(
+    history: DisasterHistory, rng: Random, node: SimulatedNode | None = None
+) -> bool:
     """Report one replica as damaged, so that it is quarantined and rebuilt."""
-    node = await _choose_node_to_damage(history, rng)
+    node = node or await _choose_node_to_damage(history, rng)
     if node is None:
         return False
     node.quarantined_log_end = node.log_end
@@ -286,12 +290,19 @@ async def lose_majority(history: DisasterHistory, rng: Random) -> bool:
     destroyed = rng.sample(members, len(members) // 2 + 1)
     if history.cluster.leader in destroyed and rng.random() < 0.7:
         history.cluster.unreachable = {each.number for each in members if each not in destroyed}
-        names = [name for name, (_, weight) in CLIENTS.items() for _ in range(weight)]
-        for name in rng.choices([*names, *["backup"] * 3], k=rng.randrange(1, 8)):
+        for name in rng.choices([*CLIENT_NAMES, *["backup"] * 3], k=rng.randrange(1, 8)):
             await run_step(history, name, rng)
             await history.poll()
+    await destroy_and_recover(history, destroyed, rng)
+    return True
+
+
+async def destroy_and_recover(
+    history: DisasterHistory, destroyed: list[SimulatedNode], rng: Random
+) -> None:
+    """Destroy nodes without which the shard has no majority, and force a survivor."""
     history.cluster.lose(destroyed)
-    history.log(f"{format_node_names(destroyed)} are permanently lost")
+    history.log(f"permanently lost: {format_node_names(destroyed)}")
     history.cluster.unreachable.clear()
     for each in history.cluster.members():
         if not each.up:
@@ -300,9 +311,8 @@ async def lose_majority(history: DisasterHistory, rng: Random) -> bool:
     history.elect()
     await history.recover()
     if rng.random() < 0.8:
-        history.cluster.grow(2)
+        history.cluster.grow(2, witness=history.uses_witness)
         history.log(f"the shard has replicas on {format_node_names(history.cluster.members())}")
-    return True
 
 
 async def jump_clocks(history: DisasterHistory, rng: Random) -> bool:
@@ -505,6 +515,7 @@ CLIENTS: Final[Mapping[str, tuple[StepFunction, int]]] = {  # each step with its
     "new mailbox": (create_mailbox, 1),
     "renamed mailbox": (rename, 1),
 }
+CLIENT_NAMES: Final = tuple(name for name, (_, weight) in CLIENTS.items() for _ in range(weight))
 EVENTS: Final[Mapping[str, StepFunction]] = {
     "crash": crash,
     "unreached": partition_followers,
@@ -530,11 +541,13 @@ STEPS: Final[Mapping[str, StepFunction]] = {
 }
 
 
-async def run_step(history: DisasterHistory, name: str, rng: Random) -> None:
+async def run_step(
+    history: DisasterHistory, name: str, rng: Random, known: Mapping[str, StepFunction] = STEPS
+) -> None:
     """Advance the clock, run the named step, and count the step if it had an effect."""
     history.clock.advance_ms(
         rng.choice((1, 1000, MINUTE_MS, 60 * MINUTE_MS)) * rng.randrange(1, 10)
     )
     history.counts.events[name] += 1
-    if not await STEPS[name](history, rng):
+    if not await known[name](history, rng):
         history.counts.events[name] -= 1

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 from tests.sim.disasters.histories import draw_plan, run
-from tests.sim.disasters.mutants import MUTANTS, DisasterMutant, find
+from tests.sim.disasters.mutants import MUTANTS, WITNESS_MUTANTS, DisasterMutant, find
 from tests.sim.disasters.run import format_failure
 from tests.sim.disasters.shrink import shrink
 
@@ -25,20 +25,21 @@ print(*run(draw_plan(7)).story, sep="\\n")
 
 
 @pytest.mark.slow
-def test_acknowledged_mail_is_accounted_for() -> None:
+@pytest.mark.parametrize("witness", [False, True], ids=["three nodes", "witness"])
+def test_acknowledged_mail_is_accounted_for(witness: bool) -> None:
     """Acknowledged messages survive any order of crashes, damage, backups and restores.
 
     Every message is intact unless a forced recovery after a lost majority was allowed to lose it.
     Backups restore the expected state, and no identifier of a message is reused.
     """
-    for seed in range(SEEDS):
-        outcome = run(draw_plan(seed))
+    for seed in range(SEEDS // 2 if witness else SEEDS):
+        outcome = run(draw_plan(seed, witness=witness))
         if outcome.fault is not None:
             pytest.fail(format_failure(shrink(outcome)))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.description)
+@pytest.mark.parametrize("mutant", MUTANTS + WITNESS_MUTANTS, ids=lambda mutant: mutant.description)
 def test_reintroduced_bug_is_found(mutant: DisasterMutant) -> None:
     """Each former bug is exposed within a few histories of the events that trigger it."""
     assert find(mutant, MUTANT_SEEDS) is not None
