@@ -196,7 +196,7 @@ class DigestExchange:
         comparison = compare(digests, voters=configuration.voters, leader=leader)
         before = self.differing(group) & self._members(group)
         # A witness has no digest to agree with, so it is cleared as soon as it serves again.
-        before -= set(filter(is_witness, digests))
+        before -= {replica for replica in digests if is_witness(replica)}
         differing = frozenset(quarantined)
         if comparison is None:
             differing |= before - {local_replica.replica}
