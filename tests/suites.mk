@@ -17,7 +17,7 @@ ALL_SUITES := test-slow cluster faults quorum backup runbooks alerts doctor setu
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
-	backup contract debug_bundle growing large_messages leaders load readers_mutants rotation,\
+	backup contract debug_bundle dry_runs growing large_messages leaders load readers_mutants rotation,\
 	tests/system/cluster/test_$(subject).py)
 CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py))
 SMOKE_TESTS := \

@@ -82,6 +82,12 @@ def print_result(output: Output, line: str, value: object, *, dry: bool = False)
         print_text(f"dry run: {line}" if dry else line)
 
 
+def print_dry_run_notice(output: Output) -> None:
+    """Mark the table that follows as the result of a dry run."""
+    if output is Output.TABLE:
+        print_text("dry run: nothing was changed; the result would be:")
+
+
 def emit(
     output: Output, value: object, headers: Sequence[str], rows: Sequence[Sequence[object]]
 ) -> None:

@@ -7,6 +7,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from mailraft.cluster.cli.released_options import add_released_spellings
+
 END_OF_OPTIONS = "--"
 
 
@@ -16,6 +18,10 @@ class SectionedGroup(TyperGroup):
     Commands without a section come last. Help is plain text, so it looks the same in a pipe as on a
     terminal. The group also accepts --json as shorthand for `--output json` in any command.
     """
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        add_released_spellings(self)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Expand --json to --output=json, then parse the arguments as usual."""

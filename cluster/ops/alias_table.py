@@ -27,7 +27,12 @@ class InvalidAliasError(ClusterError):
 
 
 async def set_alias(
-    client: AsyncClient, name: str, targets: Sequence[str], *, force: bool = False
+    client: AsyncClient,
+    name: str,
+    targets: Sequence[str],
+    *,
+    force: bool = False,
+    dry_run: bool = False,
 ) -> str:
     """Create or replace an alias and return its name, in the existing spelling if there is one.
 
@@ -38,7 +43,8 @@ async def set_alias(
     entry = build_entry(name, targets, await addresses.find_name(name))
     if not force:
         await check_targets(addresses, entry)
-    await store_entry(client, entry)
+    if not dry_run:
+        await store_entry(client, entry)
     return entry.name
 
 

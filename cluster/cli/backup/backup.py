@@ -24,6 +24,7 @@ from mailraft.cluster.cli.output import (
 )
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.ops.dry_run import check_writable
 from mailraft.cluster.progress import show_progress
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ async def create(
         await session.operator.map(), session.connection.credentials
     ) as nodes:
         if dry_run:
+            check_writable(store, create=True)
             existing = (
                 list_backups(DirectoryStore(store), nodes.map.cluster_id) if store.is_dir() else []
             )
@@ -142,6 +144,7 @@ async def stream(
         ),
     ] = 0.0,
     rate: RateOption = 0,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Continuously archive the Raft log of every shard.
 
@@ -155,6 +158,9 @@ async def stream(
     from mailraft.cluster.backup.node_client import BackupNodeClient
     from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 
+    if dry_run:
+        _print_stream_plan(session, (await session.operator.map()).cluster_id, store, keep)
+        return
     backup_store = DirectoryStore(store, create=True)
     fetch_map = session.operator.map
     async with BackupNodeClient(
@@ -328,6 +334,23 @@ async def _take_backup(
             bytes_per_s=rate << 20,
             on_progress=bar.advance,
         )
+
+
+def _print_stream_plan(session: CommandSession, cluster_id: str, store: Path, keep: int) -> None:
+    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.format.store import DirectoryStore
+
+    check_writable(store, create=True)
+    manifests = list_backups(DirectoryStore(store), cluster_id) if store.is_dir() else []
+    ids = [each.id for each in manifests]
+    # Pruning follows a new backup, which counts as one of those that are kept.
+    pruned = ids[: max(0, len(ids) + 1 - keep)] if keep else []
+    start = f"continue after backup {ids[-1]}" if ids else "take a base backup"
+    line = f"{start}, and archive the log in {store}"
+    if pruned:
+        line += f"; the next base backup prunes {', '.join(pruned)}"
+    document = {"newest_backup": ids[-1] if ids else "", "pruned": pruned, "dry_run": True}
+    session.print_result(line, document, dry=True)
 
 
 def _print_archive_progress(session: CommandSession, report: ArchiveProgress) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.backup.time_format import format_time
-from mailraft.cluster.cli.mail import login, references, renaming, sessions, tables
+from mailraft.cluster.cli.mail import login, lookup, references, renaming, sessions, tables
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -19,9 +19,11 @@ from mailraft.cluster.cli.output import (
     print_text,
     report_errors,
 )
+from mailraft.cluster.cli.password_input import PasswordStdinOption
 from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes, parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.dry_run import check_new_account
 from mailraft.cluster.progress import show_progress
 from mailraft.wire import feature_levels
 from mailraft.wire.limits import PAGE_SIZE_MAX
@@ -58,10 +60,8 @@ async def create(
     max_messages: Annotated[
         int | None, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
     ] = None,
-    password_stdin: Annotated[
-        bool,
-        typer.Option("--password-stdin", help="Read the account's password from standard input."),
-    ] = False,
+    password_stdin: PasswordStdinOption = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Create an account with its INBOX.
 
@@ -72,6 +72,14 @@ async def create(
     """
     hashed = login.read_hash(account, stdin=True) if password_stdin else ""
     aliases = await references.load_for_warnings(session)
+    if dry_run:
+        await check_new_account(session.client, account)
+        quota = {"max_bytes": max_bytes, "max_messages": max_messages}
+        values = "".join(f" {name}={value}" for name, value in quota.items() if value is not None)
+        document = {"account": account, **quota, "dry_run": True}
+        session.print_result(f"created {account}{values}", document, dry=True)
+        await references.warn_of_inherited(aliases, [account])
+        return
     created = await session.client.create_account(
         account, max_bytes=max_bytes, max_messages=max_messages
     )
@@ -290,6 +298,8 @@ async def _count_queued_mails(client: AsyncClient, account: account_pb2.Account)
 
 
 app.command("password")(login.password)
+app.command("check-password")(lookup.check_password)
+app.command("resolve")(lookup.resolve)
 app.command("disable")(sessions.disable)
 app.command("enable")(sessions.enable)
 app.command("import")(login.import_)

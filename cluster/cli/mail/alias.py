@@ -36,6 +36,7 @@ async def set_(
     force: Annotated[
         bool, typer.Option("--force", help="Accept targets that do not exist yet, and loops.")
     ] = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Create or replace an alias.
 
@@ -46,8 +47,10 @@ async def set_(
     """
     from mailraft.cluster.ops import alias_table
 
-    name = await alias_table.set_alias(session.client, alias, targets, force=force)
-    session.print_result(f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets})
+    name = await alias_table.set_alias(session.client, alias, targets, force=force, dry_run=dry_run)
+    session.print_result(
+        f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets}, dry=dry_run
+    )
 
 
 @aliases.command("list")

@@ -10,8 +10,8 @@ import typer
 
 from mailraft.cluster.cli.mail import bulk
 from mailraft.cluster.cli.mail.uidl_options import GatewayUidlFormatOption, check_uidl_format
-from mailraft.cluster.cli.output import Output, emit, fail, print_text
-from mailraft.cluster.cli.session import CommandSession, client_command
+from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_text
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.cluster.migrate.files import (
     HIDDEN_INDEX_NAME,
@@ -57,6 +57,7 @@ async def export(
         str, typer.Option("--mailbox", help="Export only this mailbox (path, ID or INBOX).")
     ] = "",
     pop3_uidl_format: GatewayUidlFormatOption = "",
+    dry_run: DryRunOption = False,
 ) -> None:
     """Export mail to files.
 
@@ -94,7 +95,7 @@ async def export(
         directory = folder / format_account_directory(account) if per_account else folder
         try:
             await session.client.get_account(account)  # Fail before creating a directory.
-            target = open_target(directory, format_)
+            target = open_target(directory, format_, dry_run=dry_run)
             exporter = Exporter(session.client, account, target, mailbox, uidl_format=uidl_format)
             reports[account] = await exporter.run()
         except (SettingsError, errors.AccountNotFoundError) as error:
@@ -108,6 +109,8 @@ async def export(
             reports[account] = ExportReport(notes=[f"the account has no mailbox {mailbox}"])
             if lacking == len(accounts or []):
                 raise
+    if dry_run:
+        print_dry_run_notice(session.output)
     _print_reports(session, reports, per_account=per_account)
 
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.migrate.files import MboxDialect
 from mailraft.cluster.migrate.imports.documents import find_document_file
+from mailraft.cluster.migrate.imports.dry_run import DryRunClient
 from mailraft.cluster.migrate.imports.importer import Importer
 from mailraft.cluster.migrate.imports.report import ImportReport
 from mailraft.cluster.migrate.imports.state import ImportState, UidlOptions, choose_state_path
@@ -28,12 +30,14 @@ from mailraft.wire import errors
 class ImportOptions:
     """The options of `mail import` that are the same for every account."""
 
+    dry_run: bool
     mailbox: str
     create: bool
     expunge: bool
     keep_uids: bool
     again: bool
     dialect: MboxDialect | None
+    password: str = field(repr=False)
     password_file: Path | None
     token_file: Path | None
     no_sieve: bool
@@ -54,7 +58,11 @@ async def import_account(
     """Import a source. If the import fails midway, `on_interruption` gets the partial report."""
     scripts = read_scripts(sieve) if sieve else None
     is_url = "://" in source
-    server = open_server(source, options.password_file, options.token_file) if is_url else None
+    server = (
+        open_server(source, options.password_file, options.token_file, options.password)
+        if is_url
+        else None
+    )
     path = Path(server.name if server else source)
     found, document_file = None, None
     if not server:
@@ -65,14 +73,18 @@ async def import_account(
     # With --mailbox, the source is an archive whose filters must not apply to the account.
     if not (scripts or options.no_sieve or options.mailbox):
         scripts = found
+    open_state = ImportState.open_copy if options.dry_run else ImportState.open
     with (
         contextlib.closing(server) if server else contextlib.nullcontext(),
-        ImportState.open(state or choose_state_path(path, account), account) as import_state,
+        open_state(state or choose_state_path(path, account), account) as import_state,
     ):
         message_source = server or FileSource(
             path, import_state.max_bytes, options.dialect, excluded
         )
-        if options.create:
+        if options.dry_run:
+            simulated = await DryRunClient.open(client, account, create=options.create)
+            client = cast("AsyncClient", simulated)
+        elif options.create:
             with contextlib.suppress(errors.AccountExistsError):
                 await client.create_account(account)
         with show_progress("importing", message_source.size_bytes(), visible=show_bar) as bar:

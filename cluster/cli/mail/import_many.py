@@ -10,7 +10,7 @@ from pathlib import Path
 
 from mailraft.cluster.cli.mail import bulk, import_report
 from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
-from mailraft.cluster.cli.output import Output, emit, print_text
+from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError, FileError, SettingsError
 from mailraft.cluster.migrate.imports.report import ImportReport
@@ -34,9 +34,10 @@ async def import_accounts(
     state_template, sieve_template = (
         LocationTemplate(str(e)) if e else None for e in (state, sieve)
     )
-    if template.is_url and not (options.password_file or options.token_file):
+    if template.is_url and not (options.password or options.password_file or options.token_file):
         raise SettingsError(
-            "an import of many accounts over IMAP needs --password-file or --token-file",
+            "an import of many accounts over IMAP needs --password-stdin, "
+            "--password-file or --token-file",
             "log in as a master user, as in imaps://%u*admin@host",
         )
     run = bulk.BulkRun(session)
@@ -67,6 +68,8 @@ async def import_accounts(
             raise ClusterError(f"{len(report.skipped)} messages or files were skipped")
 
     await run.run("imported", sorted(sources), import_one, CONCURRENT_IMPORTS)
+    if options.dry_run:
+        print_dry_run_notice(session.output)
     _print_reports(session, run, dict(sorted(reports.items())), without_source)
     run.exit_if_failed()
 

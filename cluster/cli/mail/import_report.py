@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 
-from mailraft.cluster.cli.output import Output, emit, print_text
+from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.migrate.imports.report import ImportReport
 from mailraft.cluster.released_texts import to_released_import_reason
@@ -15,8 +15,10 @@ _MESSAGE_COUNTS = ("found", "imported", "before", "changed", "gone", "expunged")
 HEADERS = (*(name.upper() for name in _MESSAGE_COUNTS), "SKIPPED")
 
 
-def print_report(session: CommandSession, report: ImportReport) -> None:
+def print_report(session: CommandSession, report: ImportReport, *, dry_run: bool) -> None:
     """Print the report of one account."""
+    if dry_run:
+        print_dry_run_notice(session.output)
     if session.output is Output.TABLE:
         for line in iter_remarks(report):
             print_text(line, err=True)

@@ -16,7 +16,8 @@ from mailraft.cluster.cli.mail.uidl_options import (
     build_uidl_options,
 )
 from mailraft.cluster.cli.output import fail
-from mailraft.cluster.cli.session import CommandSession, client_command
+from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.cluster.migrate.files import MboxDialect
 
@@ -75,6 +76,7 @@ async def import_(
             "MAILRAFT_IMAP_PASSWORD, or else a prompt.",
         ),
     ] = None,
+    password_stdin: PasswordStdinOption = False,
     token_file: Annotated[
         Path | None,
         typer.Option(
@@ -103,6 +105,7 @@ async def import_(
     no_sieve: Annotated[bool, typer.Option("--no-sieve", help="Import no Sieve scripts.")] = False,
     pop3_uidl_format: SourceUidlFormatOption = "",
     pop3_reuse_xuidl: ReuseXuidlOption = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Import mail from files or from an IMAP server.
 
@@ -128,7 +131,13 @@ async def import_(
         )
     if sieve and no_sieve:
         raise SettingsError("--sieve and --no-sieve cannot be combined", "omit one of them")
+    if password_stdin and (password_file or token_file):
+        raise SettingsError(
+            "--password-stdin cannot be combined with --password-file or --token-file", "omit one"
+        )
     options = ImportOptions(
+        dry_run=dry_run,
+        password=read_password_line() if password_stdin else "",
         mailbox=mailbox,
         create=create,
         expunge=expunge,
@@ -149,7 +158,7 @@ async def import_(
         raise SettingsError(
             "specify an account and a source", "mailraft mail import ACCOUNT SOURCE"
         )
-    show = partial(print_report, session)
+    show = partial(print_report, session, dry_run=dry_run)
     report = await import_account(
         session.client, account, source, options, state=state, sieve=sieve, on_interruption=show
     )

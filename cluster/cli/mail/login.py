@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -10,8 +9,10 @@ import typer
 
 from mailraft.cluster.cli.mail import references, sessions
 from mailraft.cluster.cli.output import Output, emit, print_text
+from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
+from mailraft.cluster.ops.dry_run import check_password_change
 
 
 @client_command
@@ -24,14 +25,13 @@ async def password(
             metavar="NAME", help="The name of an additional password for an app or a device."
         ),
     ] = "",
-    stdin: Annotated[
-        bool, typer.Option("--stdin", help="Read the password from standard input.")
-    ] = False,
+    stdin: PasswordStdinOption = False,
     hashed: Annotated[
         bool, typer.Option("--hashed", help="The input is a hash from another mail server.")
     ] = False,
     list_: Annotated[bool, typer.Option("--list", help="List the names of all passwords.")] = False,
     delete: Annotated[bool, typer.Option("--delete", help="Delete the password.")] = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Set the password that mail clients use to log in.
 
@@ -48,6 +48,15 @@ async def password(
             {"name": each.name, "created_time_ms": each.created_time_ms} for each in passwords
         ]
         emit(session.output, document, ("NAME", "SET"), rows)
+    elif dry_run:
+        names = [each.name for each in await session.client.list_passwords(account)]
+        stored = (
+            "" if delete else read_hash(label, stdin=stdin, hash_of_user=account if hashed else "")
+        )
+        check_password_change(names, name, stored)
+        effect = ", and closed the connections that used it" if name in names else ""
+        line = f"{'deleted' if delete else 'set'} the {label}{effect}"
+        session.print_result(line, result | {"dry_run": True}, dry=True)
     elif delete:
         await session.client.delete_password(account, name)
         result |= await sessions.confirm_revocation(session, account)
@@ -66,7 +75,7 @@ def read_hash(label: str, *, stdin: bool, hash_of_user: str = "") -> str:
     from mailraft.wire import passwords
 
     if stdin:
-        text = sys.stdin.readline().rstrip("\r\n")
+        text = read_password_line()
     else:
         text = typer.prompt(f"New {label}", hide_input=True, confirmation_prompt=True, err=True)
     try:

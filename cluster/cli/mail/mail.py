@@ -15,10 +15,11 @@ from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
 from mailraft.cluster.cli.mail.query import MessageQuery
 from mailraft.cluster.cli.mail.selection import select_messages
-from mailraft.cluster.cli.output import Output, emit, fail
+from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
+from mailraft.cluster.ops.dry_run import check_new_account, check_quota
 from mailraft.v1 import message_pb2, message_service_pb2
 from mailraft.wire import errors, tokens
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
@@ -50,6 +51,7 @@ async def deliver(
     mailbox: Annotated[
         str, typer.Option("--mailbox", help="Deliver to this mailbox (path or ID).")
     ] = INBOX,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Deliver one message to the INBOX of each recipient.
 
@@ -58,18 +60,54 @@ async def deliver(
     if not to:
         raise SettingsError("no recipient was specified", "specify a recipient with --to ACCOUNT")
     raw = read_message_file(file)
+    if dry_run:
+        outcomes = await _predict_delivery(session, len(raw), to, mailbox, create=create)
+        print_dry_run_notice(session.output)
+    else:
+        outcomes = await _deliver(session, raw, to, mailbox, create=create)
+    headers = ("ACCOUNT", "MESSAGE", "UID", "ERROR")
+    emit(session.output, outcomes, headers, [tuple(each.values()) for each in outcomes])
+    if failed := [str(each["account"]) for each in outcomes if each["error"]]:
+        message = f"not delivered to {', '.join(failed)}"
+        fail(session.output, "NOT_DELIVERED", message, "see the errors above", ExitCode.FAILED)
+
+
+async def _deliver(
+    session: CommandSession, raw: bytes, to: list[str], mailbox: str, *, create: bool
+) -> list[dict[str, str | int]]:
     for account in to if create else ():
         with contextlib.suppress(errors.AccountExistsError):
             await session.client.create_account(account)
     receipt = await session.client.deliver(
         raw, to=[await _build_recipient(session, each, mailbox) for each in to]
     )
-    outcomes = [_receipt_to_json(each) for each in receipt.recipients]
-    headers = ("ACCOUNT", "MESSAGE", "UID", "ERROR")
-    emit(session.output, outcomes, headers, [tuple(each.values()) for each in outcomes])
-    if receipt.failed:
-        message = f"not delivered to {', '.join(receipt.failed)}"
-        fail(session.output, "NOT_DELIVERED", message, "see the errors above", ExitCode.FAILED)
+    return [_receipt_to_json(each) for each in receipt.recipients]
+
+
+async def _predict_delivery(
+    session: CommandSession, size_bytes: int, to: list[str], mailbox: str, *, create: bool
+) -> list[dict[str, str | int]]:
+    """Return the outcomes that `_deliver` would return now, without message IDs."""
+    outcomes: list[dict[str, str | int]] = []
+    for account in to:
+        uid, problem = 0, ""
+        try:
+            try:
+                check_quota(await session.client.get_account(account), 1, size_bytes)
+                uid = (await session.client.find_mailbox(account, mailbox)).uid_next
+            except errors.AccountNotFoundError:
+                if not create:
+                    raise
+                await check_new_account(session.client, account)
+                if mailbox.upper() != INBOX:
+                    raise errors.MailboxNotFoundError("a new account has only an INBOX") from None
+                uid = 1
+        except (errors.AccountNotFoundError, errors.OverQuotaError) as error:
+            if len(to) == 1:
+                raise
+            problem = f"{error.name}: {error.message}"
+        outcomes.append({"account": account, "message_id": "", "uid": uid, "error": problem})
+    return outcomes
 
 
 @app.command("list")

@@ -119,6 +119,7 @@ async def create(
     mailboxes = await session.client.list_mailboxes(account)
     parent_id, name = await _ensure_parent(session, account, path, mailboxes, dry_run=dry_run)
     if dry_run:
+        _check_unused(mailboxes, path, role=role)
         session.print_result(f"created {account} {path}", {"mailbox": path}, dry=True)
         return
     created = await session.client.create_mailbox(
@@ -147,7 +148,10 @@ async def rename(
     if path.startswith(before + paths.SEPARATOR):
         raise SettingsError(f"{before} cannot be moved below itself")
     parent_id, name = await _ensure_parent(session, account, path, mailboxes, dry_run=dry_run)
-    if not dry_run:
+    if dry_run:
+        if path != before:
+            _check_unused(mailboxes, path)
+    else:
         after = await session.client.update_mailbox(
             account, source.id, name=name, parent_id=parent_id
         )
@@ -192,6 +196,16 @@ async def delete(
         [_to_json(each, paths_by_id[each.id]) for each in subtree],
         dry=dry_run,
     )
+
+
+def _check_unused(
+    mailboxes: list[mailbox_pb2.Mailbox], path: str, *, role: MailboxRole | None = None
+) -> None:
+    """Raise the error that the store would return for a path or a role that is in use."""
+    if path.strip(paths.SEPARATOR) in paths.build_paths(mailboxes).values():
+        raise errors.MailboxExistsError("a mailbox with this name already exists")
+    if role and any(each.role == int(role) for each in mailboxes):
+        raise errors.MailboxRoleExistsError("another mailbox already has this role")
 
 
 async def _ensure_parent(

@@ -22,7 +22,7 @@ from mailraft.v1 import message_pb2
 RESULTS_MAX = 100_000
 
 LimitOption = Annotated[
-    int, typer.Option("--limit", min=1, help="Maximum number of messages, newest first.")
+    int, typer.Option("-n", "--limit", min=1, help="Maximum number of messages, newest first.")
 ]
 
 

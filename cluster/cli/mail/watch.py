@@ -28,7 +28,7 @@ async def watch(
     count: Annotated[
         int,
         typer.Option(
-            "-n", "--count", min=0, help="Exit after this many changes; 0 means no limit."
+            "-n", "--limit", min=0, help="Exit after this many changes; 0 means no limit."
         ),
     ] = 0,
 ) -> None:
@@ -39,7 +39,7 @@ async def watch(
 
     Example: mailraft mail watch alice bob
 
-    Example: mailraft mail watch alice --count 1 -o json
+    Example: mailraft mail watch alice --limit 1 -o json
     """
     printed = 0
     async with aclosing(_watch_changes(session.client, accounts)) as changes:

@@ -28,7 +28,7 @@ async def hot(
         ),
     ] = False,
     count: Annotated[
-        int, typer.Option("-n", "--count", min=1, max=COUNT_MAX, help="Number of rows per table.")
+        int, typer.Option("-n", "--limit", min=1, max=COUNT_MAX, help="Number of rows per table.")
     ] = 10,
 ) -> None:
     """Show the busiest accounts, shards and methods.

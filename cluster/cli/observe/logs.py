@@ -25,7 +25,7 @@ from mailraft.wire.server.slow_log import EVENT
 audit = typer.Typer(help="Read the audit log: tail.", no_args_is_help=True, rich_markup_mode=None)
 
 CountOption = Annotated[
-    int, typer.Option("-n", "--count", min=1, help="Show only the last N entries.")
+    int, typer.Option("-n", "--limit", min=1, help="Show only the last N entries.")
 ]
 
 

@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.session import CommandSession, admin_command
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.ops.dry_run import check_writable
 
 SECONDS_MAX = 60.0
 
@@ -20,14 +21,22 @@ async def check_perf(
     folder: Annotated[
         Path | None,
         typer.Option(
-            "--folder",
+            "--dir",
             metavar="FOLDER",
             help="Measure only the disk that holds this directory; no cluster is needed.",
         ),
     ] = None,
     seconds: Annotated[
-        float, typer.Option(min=1, max=SECONDS_MAX, help="Duration of the delivery test.")
+        float,
+        typer.Option(
+            "--for",
+            min=1,
+            max=SECONDS_MAX,
+            metavar="SECONDS",
+            help="Duration of the delivery test.",
+        ),
     ] = 5.0,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Measure the latency of disk syncs, node RPCs and deliveries.
 
@@ -35,12 +44,21 @@ async def check_perf(
     for a few seconds 16 concurrent callers deliver to a temporary account that is deleted
     afterwards. Each line shows the expected value. Exits with status 1 if anything is too slow.
 
-    Example: mailraft check perf --seconds 5
+    Example: mailraft check perf --for 5
 
-    Example: mailraft check perf --folder /var/lib/mailraft
+    Example: mailraft check perf --dir /var/lib/mailraft
     """
     from mailraft.cluster.ops import perf
 
+    if dry_run:
+        if folder is not None:
+            check_writable(folder)
+            line = f"write and sync a temporary file in {folder}"
+        else:
+            nodes = len((await session.client.cluster_map()).nodes)
+            line = f"measure {nodes} nodes, and deliver to a temporary account for {seconds:g} s"
+        session.print_result(line, {"plan": line, "dry_run": True}, dry=True)
+        return
     if folder is not None:
         findings = perf.check_directory(folder)
     else:

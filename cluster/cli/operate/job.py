@@ -33,7 +33,9 @@ _HEADERS = ("JOB", "STATE", "STEPS", "TOOK", "WHAT")
 async def list_(
     session: CommandSession,
     open_only: Annotated[bool, typer.Option("--open", help="Only unfinished jobs.")] = False,
-    limit: Annotated[int, typer.Option(min=1, help="Maximum number of jobs, newest first.")] = 20,
+    limit: Annotated[
+        int, typer.Option("-n", "--limit", min=1, help="Maximum number of jobs, newest first.")
+    ] = 20,
 ) -> None:
     """List jobs, newest first. Finished ones are kept for 30 days.
 

@@ -40,6 +40,7 @@ def init(
         list[str],
         typer.Option("--host", help="Additional host name or IP address; may be repeated."),
     ] = [],  # noqa: B006  # typer copies it
+    dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Create a certificate authority and any missing certificates.
@@ -50,14 +51,16 @@ def init(
     """
     with report_errors(output):
         created = authority.ensure(
-            folder, authority.list_required_names(range(1, nodes + 1)), hosts=host
+            folder, authority.list_required_names(range(1, nodes + 1)), hosts=host, dry_run=dry_run
         )
     line = (
         f"created in {folder}: {', '.join(created)}"
         if created
         else f"all certificates already exist in {folder}"
     )
-    print_result(output, line, {"folder": str(folder), "made": created})
+    print_result(
+        output, line, {"folder": str(folder), "made": created, "dry_run": dry_run}, dry=dry_run
+    )
 
 
 @app.command()
@@ -94,8 +97,7 @@ def issue(
     Example: mailraft certs issue team --accounts 'team-*' --dir certs
     """
     with report_errors(output):
-        if not dry_run:
-            authority.issue(folder, name, role, hosts=host, accounts=accounts)
+        authority.issue(folder, name, role, hosts=host, accounts=accounts, dry_run=dry_run)
     _print_created(folder, [name], output, dry_run=dry_run)
 
 

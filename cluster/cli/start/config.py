@@ -15,6 +15,8 @@ from mailraft.cluster.cli.output import (
     print_result,
     report_errors,
 )
+from mailraft.cluster.cli.session import DryRunOption
+from mailraft.cluster.ops.dry_run import check_writable
 
 if TYPE_CHECKING:
     from mailraft.cluster.process.settings import (
@@ -99,6 +101,7 @@ def make_map(
     shards: Annotated[
         int, typer.Option(min=1, max=4096, help="Number of shards; cannot be changed later.")
     ] = 64,
+    dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Write the initial map of a new cluster.
@@ -120,12 +123,15 @@ def make_map(
             )
             raise SettingsError(f"{file} already exists", hint)
         try:
-            mapfile.save(file, cluster_map)
+            if dry_run:
+                check_writable(file.parent)
+            else:
+                mapfile.save(file, cluster_map)
         except OSError as error:
             raise SettingsError(f"cannot write {file}: {error.strerror}") from error
     document = {"cluster_id": cluster_map.cluster_id, "nodes": len(node), "shards": shards}
     line = " ".join(f"{name}={value}" for name, value in document.items())
-    print_result(output, f"{file}: {line}", document)
+    print_result(output, f"{file}: {line}", document, dry=dry_run)
 
 
 def _parse_node(text: str) -> cluster_pb2.Node:

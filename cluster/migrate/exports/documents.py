@@ -27,16 +27,24 @@ FILE_NAME_MAX_BYTES = 255
 class DocumentExporter:
     """Synchronizes the scripts and the document file of an export directory with an account."""
 
-    def __init__(self, directory: Path, layout: DocumentLayout, report: ExportReport) -> None:
-        self._layout, self._report = layout, report
+    def __init__(
+        self,
+        directory: Path,
+        layout: DocumentLayout,
+        report: ExportReport,
+        *,
+        dry_run: bool = False,
+    ) -> None:
+        self._layout, self._report, self._dry_run = layout, report, dry_run
         self._scripts = directory / layout.scripts
         self._link, self._listing = directory / layout.active, directory / layout.documents
         self._temporary = directory / ".documents.tmp"
 
     async def run(self, client: AsyncClient, account: account_pb2.Account) -> None:
         """Export the documents, and remove the scripts that only an earlier export wrote."""
-        # An interrupted run may have left a symbolic link, which a write would follow.
-        self._temporary.unlink(missing_ok=True)
+        if not self._dry_run:
+            # An interrupted run may have left a symbolic link, which a write would follow.
+            self._temporary.unlink(missing_ok=True)
         previous = self._list_exported_scripts()
         entries, scripts, active = [], set[str](), ""
         queued_mails = 0
@@ -57,6 +65,19 @@ class DocumentExporter:
                         )
                     )
                 queued_mails += is_queued_mail(each.name)
+        if not self._dry_run:
+            self._finish(entries, scripts, previous, active)
+        self._report.scripts = len(scripts)
+        self._report.documents = len(entries) - len(scripts)
+        if queued_mails:
+            self._report.notes.append(
+                f"{queued_mails} outgoing mails are still in the queue, and are not exported"
+            )
+
+    def _finish(
+        self, entries: list[DocumentEntry], scripts: set[str], previous: set[str], active: str
+    ) -> None:
+        """Write the link to the active script and the document file, and remove old scripts."""
         if scripts or previous:
             self._write_link(active if active in scripts else "")
         for name in previous - scripts:
@@ -69,12 +90,6 @@ class DocumentExporter:
             write_file(self._listing, lines.encode(), self._temporary)
         else:
             self._listing.unlink(missing_ok=True)
-        self._report.scripts = len(scripts)
-        self._report.documents = len(entries) - len(scripts)
-        if queued_mails:
-            self._report.notes.append(
-                f"{queued_mails} outgoing mails are still in the queue, and are not exported"
-            )
 
     def _list_exported_scripts(self) -> set[str]:
         if not self._listing.is_file():
@@ -94,7 +109,7 @@ class DocumentExporter:
             return False
         path = self._scripts / (name + SCRIPT_SUFFIX)
         # Dovecot compiles a script again whenever its modification time changes.
-        if not path.is_file() or path.read_bytes() != source:
+        if not self._dry_run and (not path.is_file() or path.read_bytes() != source):
             write_file(path, source, self._temporary)
         return True
 

@@ -36,12 +36,12 @@ _TARGETS: dict[ExportFormat, type[ExportTarget]] = {
 }
 
 
-def open_target(directory: Path, format_: ExportFormat) -> ExportTarget:
+def open_target(directory: Path, format_: ExportFormat, *, dry_run: bool = False) -> ExportTarget:
     """Open a directory as the target of an export in the given format.
 
     Raises SettingsError if the directory contains other files or an export in another format.
     """
-    return _TARGETS[format_](directory)
+    return _TARGETS[format_](directory, dry_run=dry_run)
 
 
 @dataclass(slots=True)
@@ -138,6 +138,9 @@ class Exporter:
                 missing = self._target.sync_mailbox(mailbox_entry, entries)
                 self._report.before += len(entries) - len(missing)
                 bar.advance(len(entries) - len(missing))
+                if self._target.dry_run:
+                    self._report.exported += len(missing)
+                    continue
                 for group in _split_into_batches(missing):
                     await self._export(group)
                     bar.advance(len(group))
@@ -148,7 +151,10 @@ class Exporter:
         self._target.finish(sorted(subscribed), whole=not self._mailbox)
         if not self._mailbox:
             directory, layout = self._target.directory, self._target.document_layout
-            await DocumentExporter(directory, layout, self._report).run(self._client, account)
+            documents = DocumentExporter(
+                directory, layout, self._report, dry_run=self._target.dry_run
+            )
+            await documents.run(self._client, account)
 
     async def _add_uidls(self, uid_validity: int, entries: list[IndexEntry]) -> None:
         """Put the saved POP3 UIDLs into the index entries of the INBOX."""

@@ -38,6 +38,10 @@ class EmlTarget(ExportTarget):
         """Return the path of a message's file, relative to the directory of its mailbox."""
         return f"{entry.uid:010d}-{entry.message_id}{MESSAGE_SUFFIX}"
 
+    def _is_present(self, entry: IndexEntry) -> bool:
+        path = self.directory / entry.file
+        return path.is_file() and path.stat().st_size == entry.size_bytes
+
     def _update(
         self,
         mailbox: IndexEntry,
@@ -47,9 +51,9 @@ class EmlTarget(ExportTarget):
         private_files.make_directory(self.directory / mailbox.file)
         present = []
         for old, current in pairs:
-            path = self.directory / old.file
-            if not path.is_file() or path.stat().st_size != old.size_bytes:
+            if not self._is_present(old):
                 continue
+            path = self.directory / old.file
             file = (Path(mailbox.file) / self._build_file_name(current)).as_posix()
             if file != old.file:
                 path = path.replace(self.directory / file)

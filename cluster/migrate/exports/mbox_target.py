@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import BinaryIO
 
@@ -29,6 +30,14 @@ class MboxTarget(ExportTarget):
 
     def _get_mailbox_path(self, entry: IndexEntry) -> str:
         return entry.file
+
+    @cached_property
+    def _end_offsets(self) -> dict[tuple[str, int], int]:
+        return {(each.file, each.number): each.end_bytes for each in self.previous_entries}
+
+    def _is_present(self, entry: IndexEntry) -> bool:
+        start = self._end_offsets.get((entry.file, entry.number - 1), 0) if entry.number > 1 else 0
+        return self._read_message(entry, start) is not None
 
     def _update(
         self,

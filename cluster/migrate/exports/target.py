@@ -20,6 +20,7 @@ from mailraft.cluster.migrate.files import (
     IndexEntry,
     write_file,
 )
+from mailraft.cluster.ops.dry_run import check_writable
 
 _OTHER_DIRECTORY_HINT = "export to a different directory"
 
@@ -34,10 +35,11 @@ class ExportTarget(ABC):
     index_name = INDEX_NAME
     document_layout = HIDDEN_LAYOUT
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, dry_run: bool = False) -> None:
         """Create or open the export directory, lock it and read its index.
 
-        Raises SettingsError if it contains other files or another export is writing to it.
+        Raises SettingsError if it contains other files or another export is writing to it. With
+        `dry_run`, changes are only counted, and `add` must not be called.
         """
         self.directory, self._index = directory, directory / self.index_name
         self.changed = self.removed = 0
@@ -49,6 +51,14 @@ class ExportTarget(ABC):
         for path in (directory, *directory.parents):
             if path.exists() and not path.is_dir():
                 raise SettingsError(f"{path} is not a directory", _OTHER_DIRECTORY_HINT)
+        self.dry_run = dry_run
+        self._lock: int | None = None
+        self.previous_entries: list[IndexEntry] = []
+        self._previous_by_mailbox: dict[str, dict[tuple[int, int], IndexEntry]] = {}
+        if dry_run:
+            check_writable(directory, create=True)
+            if not directory.exists():
+                return
         private_files.make_directory(directory)
         self._lock = os.open(directory, os.O_RDONLY)
         try:
@@ -62,14 +72,14 @@ class ExportTarget(ABC):
         except BaseException:
             self.close()
             raise
-        self._previous_by_mailbox: dict[str, dict[tuple[int, int], IndexEntry]] = {}
         for each in self.previous_entries:
             if each.message_id:
                 entries_by_id = self._previous_by_mailbox.setdefault(each.mailbox_id, {})
                 entries_by_id[each.uid_validity, each.uid] = each
 
     def close(self) -> None:
-        os.close(self._lock)
+        if self._lock is not None:
+            os.close(self._lock)
 
     def _read(self) -> list[IndexEntry]:
         file_names = {each.name for each in self.directory.iterdir()}
@@ -88,7 +98,8 @@ class ExportTarget(ABC):
             raise SettingsError(
                 f"{self.directory} was exported in another format", _OTHER_DIRECTORY_HINT
             )
-        if index.problems or not file_names:  # A crash truncated a line, or the export is new.
+        # A crash truncated a line, or the export is new.
+        if (index.problems or not file_names) and not self.dry_run:
             self._write_index(entries)
         return entries
 
@@ -105,7 +116,10 @@ class ExportTarget(ABC):
             if old and (old.message_id, old.size_bytes) == (current.message_id, current.size_bytes):
                 pairs.append((old, replace(current, file=old.file, sha256=old.sha256)))
         self._mailboxes.append(mailbox)
-        present = self._update(mailbox, pairs, desired)
+        if self.dry_run:
+            present = [current for old, current in pairs if self._is_present(old)]
+        else:
+            present = self._update(mailbox, pairs, desired)
         self._messages += present
         self.changed += sum(_is_changed(old, current) for old, current in pairs)
         self.removed += len(previous_entries) - len(pairs)
@@ -137,6 +151,8 @@ class ExportTarget(ABC):
         if whole:
             self.removed += sum(bool(each.message_id) for each in unsynced)
             unsynced = []
+        if self.dry_run:
+            return
         entries = [*self._messages, *unsynced, *self._mailboxes]
         current_paths = {each.file for each in entries} | {
             self._get_mailbox_path(each) for each in entries
@@ -173,6 +189,10 @@ class ExportTarget(ABC):
     @abstractmethod
     def _get_mailbox_path(self, entry: IndexEntry) -> str:
         """Return the relative path of the file or directory that holds an index entry's mailbox."""
+
+    @abstractmethod
+    def _is_present(self, entry: IndexEntry) -> bool:
+        """Return whether a previously exported message is still intact on disk."""
 
     @abstractmethod
     def _update(

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import json
+import shutil
 import sqlite3
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -16,6 +19,7 @@ from mailraft.cluster import private_files
 from mailraft.cluster.errors import FileError, SettingsError
 from mailraft.cluster.migrate.files import NAME_MAX_CHARS
 from mailraft.cluster.migrate.sources import maildir
+from mailraft.cluster.ops.dry_run import check_writable
 from mailraft.wire.limits import MESSAGE_MAX_BYTES, UPLOAD_MAX_BYTES
 
 # A row of `target` identifies a destination by cluster ID, account incarnation (because a name can
@@ -145,6 +149,31 @@ class ImportState:
                 f"{path} is the state file of an import into a different account", hint
             )
         return state
+
+    @classmethod
+    @contextmanager
+    def open_copy(cls, path: Path, account: str) -> Iterator[ImportState]:
+        """Open a temporary copy of a state file, for a dry run. The file need not exist."""
+        with tempfile.TemporaryDirectory(prefix="mailraft-") as directory:
+            copy = Path(directory) / path.name
+            try:
+                check_writable(path.parent)
+                with suppress(FileNotFoundError), path.open("rb") as file, copy.open("wb") as out:
+                    fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # SQLite uses such locks.
+                    shutil.copyfileobj(file, out)
+                    shutil.copyfile(f"{path}-wal", f"{copy}-wal")  # A killed import leaves it.
+            except BlockingIOError:
+                raise SettingsError(f"{path} is locked", "another import may be running") from None
+            except OSError as error:
+                problem = f"cannot write the import state to {path}: {error.strerror}"
+                raise FileError(problem, "choose a different file with --state") from None
+            try:
+                state = cls.open(copy, account)
+            except SettingsError as error:
+                message = error.message.replace(str(copy), str(path))
+                raise SettingsError(message, error.hint) from None
+            with state:
+                yield state
 
     def close(self) -> None:
         self._db.close()

@@ -78,7 +78,7 @@ _KEYWORDS = {
 
 
 def open_server(
-    url: str, password_file: Path | None = None, token_file: Path | None = None
+    url: str, password_file: Path | None = None, token_file: Path | None = None, password: str = ""
 ) -> ImapSource:
     """Return the import source for an IMAP URL, and obtain its password or OAuth token.
 
@@ -99,7 +99,7 @@ def open_server(
         parts.hostname,
         port,
         user,
-        obtain_secret(f"{user} at {parts.hostname}", password_file, token_file),
+        password or obtain_secret(f"{user} at {parts.hostname}", password_file, token_file),
         tls=parts.scheme == "imaps",
     )
 

@@ -58,7 +58,7 @@ def obtain_secret(
     if password:
         return password
     if not sys.stdin.isatty():
-        hint = f"set {PASSWORD_VARIABLE}, or use --password-file or --token-file"
+        hint = f"set {PASSWORD_VARIABLE}, or use --password-stdin, --password-file or --token-file"
         raise SettingsError(f"no password was given for {account_name}", hint)
     return getpass.getpass(f"Password for {account_name}: ")
 

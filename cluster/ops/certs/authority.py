@@ -27,6 +27,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from mailraft.cluster import private_files
 from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
+from mailraft.cluster.ops.dry_run import check_writable
 from mailraft.wire.server.access import Role, parse_role
 from mailraft.wire.server.account_scope import PATTERNS_MAX, from_uris, to_uri
 
@@ -82,7 +83,11 @@ def list_required_names(nodes: Iterable[int]) -> list[tuple[str, Role]]:
 
 
 def ensure(
-    folder: Path, names: Iterable[tuple[str, Role]], *, hosts: Sequence[str] = ()
+    folder: Path,
+    names: Iterable[tuple[str, Role]],
+    *,
+    hosts: Sequence[str] = (),
+    dry_run: bool = False,
 ) -> list[str]:
     """Create the CA and any missing or unusable certificates, and return the names of those
     created.
@@ -93,12 +98,14 @@ def ensure(
         folder: The certificate directory. It is created with mode 0700 if it is missing.
         names: The (file name, role) of each certificate; see list_required_names().
         hosts: Additional host names and addresses for which the certificates are valid.
+        dry_run: Whether to run the checks without writing anything.
 
     Raises:
         CertificateError: The CA files are damaged or do not match, or a certificate that is
             restricted to accounts would get a role that cannot be restricted.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not dry_run:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     created: list[str] = []
     authority = _read(folder, CA_NAME)
     if authority is None:
@@ -108,7 +115,10 @@ def ensure(
                 "restore ca.key, or use another directory",
             )
         authority = _make_authority()
-        _write(folder, CA_NAME, authority)
+        if dry_run:
+            check_writable(folder, create=True)
+        else:
+            _write(folder, CA_NAME, authority)
         created.append(CA_NAME)
     for name, wanted_role in names:
         # Before the gateway role existed, "gateway" was a natural name for a service certificate.
@@ -123,7 +133,13 @@ def ensure(
                 f"role {role}, which cannot be restricted",
                 "issue the restricted certificate under another name, and remove this one",
             )
-        issue(folder, name, role, hosts=[*kept_hosts, *hosts], accounts=accounts)
+        if dry_run and CA_NAME in created:  # `issue` would not find the CA.
+            for host in hosts:
+                _parse_alternative_name(host)
+        else:
+            issue(
+                folder, name, role, hosts=[*kept_hosts, *hosts], accounts=accounts, dry_run=dry_run
+            )
         created.append(name)
     return created
 
@@ -155,6 +171,7 @@ def issue(
     accounts: Sequence[str] = (),
     lasts: dt.timedelta | None = None,
     into: Path | None = None,
+    dry_run: bool = False,
 ) -> Path:
     """Issue a certificate, replacing any with the same name, and return its directory.
 
@@ -167,6 +184,7 @@ def issue(
             mailraft.wire.server.account_scope); empty means all accounts.
         lasts: The validity period from now; CERTIFICATE_DAYS by default.
         into: The directory to write to; `folder` by default.
+        dry_run: Whether to run the checks without writing anything.
 
     Raises:
         CertificateError: The CA is missing or damaged, or the name or a pattern is invalid.
@@ -196,7 +214,10 @@ def issue(
         *(x509.UniformResourceIdentifier(uri) for uri in uris),
     ]
     identity = _make_identity(name, role, alternatives, authority, lasts)
-    _write(into or folder, name, identity)
+    if dry_run:
+        check_writable(into or folder, create=True)
+    else:
+        _write(into or folder, name, identity)
     return into or folder
 
 

@@ -8,7 +8,7 @@ from tests.system.runbooks.messages import assert_stored, create_sample_accounts
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
-PERF = "mailraft check perf --folder /var/lib/mailraft/node-2"
+PERF = "mailraft check perf --dir /var/lib/mailraft/node-2"
 
 
 async def test_runbook(site: RunbookSite) -> None:

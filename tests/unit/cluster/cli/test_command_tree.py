@@ -5,28 +5,44 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 import typer
 
 from mailraft.cluster.cli import app
+from mailraft.cluster.cli.released_options import RELEASED_SPELLINGS
 
 # These commands run a process until it is stopped, and their output is a log.
 PROCESSES = {"gateway", "node", "router"}
 # These commands need no dry run, because they are read-only.
 READ_ONLY = {
     *("locate", "top", "hot", "slow-log", "version", "node list", "node status", "account show"),
-    *("account log-name", "mail export", "mail list", "mail fetch", "cluster status", "shard list"),
+    *(
+        "account log-name",
+        "account resolve",
+        "mail list",
+        "mail fetch",
+        "cluster status",
+        "shard list",
+    ),
     *("shard show", "rebalance plan", "job list", "job show", "alarm list", "check hash"),
-    *("check perf", "check blobs", "check health", "backup list", "backup verify", "settings get"),
+    *("check blobs", "check health", "backup list", "backup verify", "settings get"),
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
     *("alias list", "account list", "mailbox list", "mail search", "mail watch", "index status"),
     *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list", "domain list"),
     "who",
 }
-# These commands need no dry run, because they only add mail or files and do not reconfigure a
-# cluster.
-ADDITIVE = {
-    *("up", "account create", "mail import", "mail deliver", "backup stream", "config map"),
-    *("certs init", "account password", "alias set"),
+# These spellings mean the same as an option that other commands have, so no command may offer them.
+SYNONYMS = {
+    **dict.fromkeys(("--stdin", "--password", "--pass"), "--password-stdin"),
+    **dict.fromkeys(("--count", "--max", "--lines"), "--limit"),
+    **dict.fromkeys(("--folder", "--directory"), "--dir"),
+    **dict.fromkeys(("--seconds", "--duration"), "--for"),
+    **dict.fromkeys(("--simulate", "--validate-only", "--check"), "--dry-run"),
+    **dict.fromkeys(("--assume-yes", "--no-confirm"), "--yes"),
+    **dict.fromkeys(("--all-accounts", "--every"), "--all"),
+    **dict.fromkeys(("--pattern", "--glob"), "--match"),
+    **dict.fromkeys(("--deadline", "--wait-for"), "--timeout"),
+    "--overwrite": "--force",
 }
 
 
@@ -67,8 +83,43 @@ def test_each_command_has_json_output() -> None:
 
 
 def test_each_modifying_command_has_a_dry_run() -> None:
-    """Every command has --dry-run unless it is listed here as harmless, and those lists are
-    exact.
-    """
+    """Every command has --dry-run unless it is read-only or runs processes."""
     without = {name for name, each in ALL_COMMANDS.items() if "--dry-run" not in _get_options(each)}
-    assert without - PROCESSES == READ_ONLY | ADDITIVE
+    assert without - PROCESSES - {"up"} == READ_ONLY
+
+
+def test_one_option_has_one_spelling() -> None:
+    """No help offers a synonym or two long names, and a short name always means the same."""
+    long_names: dict[str, str] = {}
+    for name, command in ALL_COMMANDS.items():
+        for each in command.params:
+            if each.param_type_name != "option" or each.hidden:
+                continue
+            [long_name] = [spelling for spelling in each.opts if spelling.startswith("--")]
+            assert long_name not in SYNONYMS, f"{name}: use {SYNONYMS[long_name]}"
+            for short_name in set(each.opts) - {long_name}:
+                assert long_names.setdefault(short_name, long_name) == long_name, name
+
+
+def test_each_command_that_reads_a_password_has_password_stdin() -> None:
+    """A command with "password" in its name or in an option accepts --password-stdin."""
+    readers = {
+        name: "--password-stdin" in _get_options(each)
+        for name, each in ALL_COMMANDS.items()
+        if "password" in " ".join([name, *_get_options(each)])
+    }
+    assert {"account create", "account password", "mail import"} <= readers.keys()
+    assert all(readers.values()), readers
+
+
+@pytest.mark.parametrize("name", RELEASED_SPELLINGS)
+def test_released_spellings_work_but_are_hidden(name: str) -> None:
+    """A released spelling sets the same value as the current one, and is not in the help."""
+    command = ALL_COMMANDS[name]
+    required = ["alice" for each in command.params if each.required]
+    default = command.make_context(name, list(required))
+    for released, current in RELEASED_SPELLINGS[name].items():
+        value = [] if current == "--password-stdin" else ["3"]
+        old, new = (command.make_context(name, [*required, e, *value]) for e in (released, current))
+        assert old.params == new.params != default.params
+        assert released not in default.get_help()

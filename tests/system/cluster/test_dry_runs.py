@@ -1,0 +1,163 @@
+"""No command changes the cluster or a file when it is run with --dry-run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import gen_docs
+from cli_runner import run_line
+from local_up import invoke, invoke_json, log_in, run_up
+from mailraft.client import Client, Consistency
+
+# The arguments with which each command would change something.
+ARGUMENTS = {
+    "account create": "carol --password-stdin",
+    "account update": "alice --max-bytes 1G",
+    "account rename": "alice carol",
+    "account delete": "alice",
+    "account password": "alice --password-stdin",
+    "account check-password": "bob@old.test --password-stdin",
+    "account disable": "alice",
+    "account enable": "dave",
+    "account import": "passwd --create",
+    "account export": "new-passwd",
+    "alias set": "sales@old.test alice",
+    "alias delete": "info@old.test",
+    "alias import": "virtual",
+    "alias export": "new-virtual --domain old.test",
+    "domain rename": "old.test new.test",
+    "mailbox create": "alice New/Child",
+    "mailbox rename": "alice Work New/Work",
+    "mailbox delete": "alice Work",
+    "mail deliver": "message.eml --to alice --to carol --create",
+    "mail undelete": "alice --since 1d",
+    "mail move": "alice Work all",
+    "mail copy": "alice Work all",
+    "mail flag": "alice all --add NewKeyword",
+    "mail expunge": "--all mailbox INBOX all",
+    "mail import": "carol exported --create --keep-uids",
+    "mail export": "--all new-export",
+    "queue flush": "",
+    "queue delete": "5f0c2a9e41d7b368",
+    "sieve put": "alice new filters.sieve --activate",
+    "sieve activate": "alice spare",
+    "sieve deactivate": "alice",
+    "sieve delete": "alice spare",
+    "kick": "alice",
+    "setup": "site --host mx1=127.0.0.1 --domain old.test --tls-certificate /missing/fullchain.pem",
+    "doctor": "--only delivery --only settings",
+    "node add": "n4 127.0.0.1:1 --write-config n4",
+    "node drain": "n3",
+    "node undrain": "n3",
+    "node decommission": "n3",
+    "node remove": "n3 --force",
+    "shard move": "s1 --from n1",
+    "shard transfer-leader": "s1",
+    "rebalance start": "",
+    "rebalance pause": "",
+    "rebalance limit": "3",
+    "job cancel": "j1",
+    "check perf": "",
+    "check repair": "",
+    "index rebuild": "",
+    "backup create": "--store new-store",
+    "backup stream": "--store store --keep 1",
+    "backup prune": "--store store --keep 1",
+    "restore account": "alice --store store --into carol",
+    "restore cluster": "--store store",
+    "unsafe recover": "",
+    "unsafe drop-copies": "",
+    "settings set": "concurrent_moves=3",
+    "upgrade finalize": "",
+    "debug bundle": "",
+    "config map": "map.json --node 1=127.0.0.1:1",
+    "certs init": "--dir new-certs",
+    "certs issue": "extra --dir certs",
+    "certs rotate": "--dir certs",
+}
+# These commands are not possible on an idle cluster of three nodes, and their dry runs say so.
+REJECTED = {
+    *("queue delete", "node decommission", "node remove", "shard move", "job cancel"),
+    "restore cluster",
+}
+
+
+def test_every_dry_run_has_arguments() -> None:
+    """A new command with --dry-run must be added to the test below."""
+    assert ARGUMENTS.keys() == {
+        path.removeprefix("mailraft ")
+        for path, command, _ in gen_docs.list_commands()
+        if any("--dry-run" in each.opts for each in command.params)
+    }
+
+
+def _populate() -> None:
+    Path("message.eml").write_text("Subject: one\n\nText\n")
+    Path("filters.sieve").write_text("keep;\n")
+    Path("passwd").write_text("erin:{PLAIN}secret\n")
+    Path("virtual").write_text("sales@old.test bob@old.test\n")
+    for line in (
+        "account create alice --password-stdin",
+        "account create bob@old.test --password-stdin",
+        "account create dave",
+        "account disable dave",
+        "alias set info@old.test bob@old.test",
+        "mailbox create alice Work",
+        *["mail deliver message.eml --to alice"] * 2,
+        "mail expunge alice 1 --yes",
+        "sieve put alice filters filters.sieve --activate",
+        "sieve put alice spare filters.sieve",
+        "mail export alice exported --format maildir",
+        "certs init --dir certs --nodes 0",
+        *["backup create --store store"] * 2,
+    ):
+        invoke(line, stdin="secret\n")
+
+
+def _read_cluster(client: Client) -> list[Any]:
+    state: list[Any] = [sorted(map(str, client.list_aliases()))]
+    accounts = client.list_accounts(consistency=Consistency.LINEARIZABLE)
+    for each in sorted(accounts, key=lambda account: account.account_id):
+        name = each.account_id
+        if name == "alice":  # The gateway records the test's own login in the background.
+            each.ClearField("last_login_time_ms")
+        state += [each, client.export_passwords(name), list(client.list_documents(name, ""))]
+    cluster_map = client.cluster_map()
+    state += [list(cluster_map.nodes), [list(each.replicas) for each in cluster_map.shards]]
+    return [*state, invoke_json("settings get"), invoke_json("job list")]
+
+
+def _read_files(root: Path) -> dict[Path, object]:
+    """Return the state of all files except those of the running processes."""
+    return {
+        path: (path.lstat().st_mtime_ns, path.read_bytes() if path.is_file() else None)
+        for top in root.iterdir()
+        if top.name != ".mailraft"
+        for path in (top, *top.rglob("*"))
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_dry_runs_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accounts, aliases, the map, settings, jobs, files and connections all stay as they were."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    failures = {}
+    with run_up(tmp_path, nodes=3) as addresses:
+        _populate()
+        with (
+            Client(addresses["router"], certs=addresses["certs"], name="admin") as client,
+            log_in(addresses["imap"], "alice", "secret") as imap,
+        ):
+            before = _read_cluster(client), _read_files(tmp_path)
+            for name, arguments in ARGUMENTS.items():
+                result = run_line(f"{name} {arguments} --dry-run", "other\n")
+                if result.exit_code:
+                    failures[name] = result.output
+                assert (_read_cluster(client), _read_files(tmp_path)) == before, name
+                assert imap.noop()[0] == "OK", name
+    assert failures.keys() == REJECTED, "\n".join(map(str, failures.items()))
