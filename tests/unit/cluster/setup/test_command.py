@@ -151,7 +151,7 @@ def test_ldap_logins_add_their_extra(admin: Administrator) -> None:
     assert ["ldap" in extras for extras in admin.builds] == [False, True]
     assert admin.open_bundle("mail1").manifest.packages == ("ldap-utils",)
     assert admin.read_bundle("mail1")["ldap.secret"] == b"secret"
-    assert admin.read_settings("mail1", "gateway")["ldap"]["bind_password_file"] == "ldap.secret"
+    assert admin.read_settings("mail1", "gateway")["ldap"]["base_dn"] == "dc=example,dc=org"
 
 
 def test_an_absolute_certificate_path_is_on_the_hosts(admin: Administrator) -> None:
