@@ -19,7 +19,7 @@ from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.services.base import Handler, HandlerCall, to_error
 from mailraft.node.services.register import create_services
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
-from mailraft.wire import bodies
+from mailraft.wire import bodies, feature_levels
 from mailraft.wire.credentials import Insecure
 
 _END: Any = object()
@@ -41,6 +41,7 @@ class SimulatedClient(AsyncClient):
 
 class _Transport:
     dictionary = bodies.NO_DICTIONARY
+    feature_level = feature_levels.LEVEL
     abort_on_close = trace = nullcontext
 
     def __init__(self, cluster: SimulatedCluster, before: BeforeCallHook) -> None:
