@@ -47,8 +47,10 @@ class Host:
     def write(
         self, path: str, content: bytes, mode: int, owner: str = "root", group: str = "root"
     ) -> None:
-        """Replace a file atomically and durably. A symbolic link is followed."""
-        target = self.path(path).resolve()
+        """Replace a file atomically and durably. A link to a regular file is followed."""
+        target = self.path(path)
+        if target.is_file():  # A masked unit is a link to /dev/null, which must not be replaced.
+            target = target.resolve()
         target.parent.mkdir(parents=True, exist_ok=True)
         temporary = target.with_name(f".{target.name}.mailraft-tmp")
         temporary.unlink(missing_ok=True)

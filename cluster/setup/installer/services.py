@@ -150,7 +150,8 @@ class ServicePlan:
     def _wait_for_quorum(self, service: Service) -> None:
         """Return when the node may be stopped at once. Raises QuorumError after the timeout."""
         deadline = self._host.now() + self._run.options.timeout_s
-        while True:
+        obstacle = ""
+        while not obstacle:
             remaining_s = max(0.0, deadline - self._host.now())
             result = self._host.try_run(
                 *(f"{self._directory}/bin/python", "-I", "-m", QUORUM_MODULE),
@@ -160,19 +161,15 @@ class ServicePlan:
                 deadline_s=remaining_s + 3600,  # The host's time slot may come after the timeout.
             )
             if result.returncode:
-                obstacle = result.stderr.strip()[-500:]
-                break
+                raise InstallError(f"the quorum check failed: {result.stderr.strip()[-500:]}")
             verdict = json.loads(result.stdout)
-            if verdict["obstacle"]:
-                obstacle = verdict["obstacle"]
-                break
-            if self._host.now() < verdict["valid_until"]:
+            obstacle = verdict["obstacle"]
+            if not obstacle and self._host.now() < verdict["valid_until"]:
                 if verdict["warning"]:
                     self._run.note(verdict["warning"])
                 return
-            if self._host.now() >= deadline:
+            if not obstacle and self._host.now() >= deadline:
                 obstacle = "this host is too slow to act within its time slot"
-                break
         raise QuorumError(
             f"{service.unit} was not restarted: {obstacle}",
             "run this command again when `mailraft cluster status` reports OK, or accept an "

@@ -127,6 +127,8 @@ def _configure_postfix(run: Installation, files: FilePlan) -> None:
     # Debian's unit counts as active even if Postfix has failed to start.
     running = not run.host.try_run("postfix", "status").returncode
     services.reload_if_changed(run, "postfix", fingerprint, running=running)
+    if running and {"inet_interfaces", "inet_protocols"} & {*plan.changes, *plan.removals}:
+        run.note("Postfix listens on its new addresses only after `systemctl restart postfix`")
     if not run.options.dry_run and not running and run.host.try_run("postfix", "status").returncode:
         raise InstallError("Postfix did not start", "see `journalctl --unit 'postfix*'`")
 

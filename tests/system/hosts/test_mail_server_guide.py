@@ -211,18 +211,24 @@ def test_local_edits_survive_a_change(site: Site) -> None:
     assert parameters == "20000000\nexample.org, example.net\n"
 
 
-def test_fail2ban_logrotate_and_certbot_hook(site: Site, tmp_path: Path) -> None:
-    """Failed logins ban an address, audit logs are rotated, and a renewal reaches the gateway."""
-    host, guesser = site["mail2"], site["mail4"]
-    login = "curl --silent --max-time 20 --connect-to ::mail2: imaps://mail.example.org --user"
+def _guess_until_banned(client: Machine, host: Machine) -> None:
+    login = (
+        f"curl --silent --max-time 20 --connect-to ::{host.name}: imaps://mail.example.org --user"
+    )
 
     def guess() -> bool:
-        guesser.run(f"for user in a b c d; do {login} $user$RANDOM:wrong & done; wait")
-        return ADDRESSES["mail4"] in host.run("nft list ruleset")
+        client.run(f"for user in a b c d; do {login} $user$RANDOM:wrong & done; wait")
+        return ADDRESSES[client.name] in host.run("nft list ruleset")
 
     wait_until(guess, "the ban")
-    assert guesser.try_run(f"{login} alice:secret").returncode == 7  # The connection is refused.
+    assert client.try_run(f"{login} alice:secret").returncode == 7  # The connection is refused.
     host.run("fail2ban-client unban --all")
+
+
+def test_fail2ban_logrotate_and_certbot_hook(site: Site, tmp_path: Path) -> None:
+    """Failed logins ban an address, audit logs are rotated, and a renewal reaches the gateway."""
+    host = site["mail2"]
+    _guess_until_banned(site["mail4"], host)
 
     host.run("logrotate --force /etc/logrotate.d/mailraft")
     site.deliver("mail2", "mail2")
@@ -289,8 +295,15 @@ def test_upgrade(site: Site) -> None:
 
 
 def test_fourth_host(site: Site) -> None:
-    """A host that the guide adds receives replicas and serves mail."""
+    """A host that the guide adds receives replicas and serves mail, even after a crash."""
+    host = site["mail4"]
+    site.change("--host mail4=10.0.0.4", "mail4")
+    host.run("systemd-run --working-directory=$HOME sh mail4.bundle")
+    wait_until(lambda: "unpacked postfix" in host.run("cat /var/log/dpkg.log"), "Postfix", 600)
+    host.kill()
+    host.boot()
     site.follow("### Add a host")
+    assert host.run("postconf -h myhostname") == "mail.example.org\n"
 
     def has_replicas() -> bool:
         nodes = json.loads(site.run("mailraft node list --json"))["nodes"]
@@ -299,7 +312,7 @@ def test_fourth_host(site: Site) -> None:
     wait_until(has_replicas, "replicas on mail4")
     site.deliver("mail4", "mail4")
     site.wait_until_healthy()
-    site["mail4"].run("mailraft doctor")
+    host.run("mailraft doctor")
 
 
 def test_more_processes_and_backups_after_an_interruption(site: Site) -> None:
@@ -320,3 +333,8 @@ def test_more_processes_and_backups_after_an_interruption(site: Site) -> None:
     listing = "mailraft backup list --store /srv/backup --json"
     wait_until(lambda: '"id"' in host.try_run(listing).stdout, "the first backup", 300)
     assert "up to date" in host.run("sh mail4.bundle")
+
+    # The further gateway serves mail by itself, and the jail covers it.
+    host.run("systemctl stop mailraft-gateway")
+    site.deliver("mail4", "mail4")
+    _guess_until_banned(site["mail1"], host)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import itertools
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -195,6 +196,16 @@ def test_a_conflict_needs_a_decision(host: SimulatedHost, tmp_path: Path, path: 
     assert host.read(path) == b"theirs\n"
     copies = [text for name, text in host.list_files().items() if "/replaced/" in name]
     assert copies == [b"mine\n"]
+
+
+def test_only_a_link_to_a_regular_file_is_followed(host: SimulatedHost) -> None:
+    """Writing through a link keeps the link, but never replaces a special file behind it."""
+    host.path("/regular").touch()
+    os.mkfifo(host.path("/special"))
+    for name in ("regular", "special"):
+        host.link(f"/{name}-link", name)
+        host.write(f"/{name}-link", b"new", 0o600)
+    assert (host.read("/regular"), host.path("/special").is_fifo()) == (b"new", True)
 
 
 def test_a_kept_conflict_does_not_return(host: SimulatedHost, tmp_path: Path) -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import json
 from pathlib import Path
 
 import pytest
 
 from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.ops.local import ports
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.setup import quorum
 from mailraft.internal.v1.peer_service_pb2 import GetPositionResponse as Position
@@ -69,6 +71,23 @@ def test_the_slots_of_different_hosts_are_apart() -> None:
             slots = map(quorum.find_slot, [cluster_map] * 2, pair, (first, second))
             (start, end), (next_start, _) = sorted(slots)
             assert min(first, second) <= start < end <= next_start - quorum.GUARD_S
+
+
+def test_the_verdict_is_printed_for_the_installer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The module reads a node's settings, and prints the fields that the installer expects."""
+    address = f"{ports.LOOPBACK}:{ports.choose(1)[0]}"
+    node = cluster_pb2.Node(id=1, name="n1", address=address, weight_milli=1000)
+    mapfile.save(mapfile.make([node], 1), tmp_path / "map.json")
+    config = tmp_path / "node-1.toml"
+    config.write_text("node = 1\ndata_dir = 'data'\nmap_file = 'map.json'\ninsecure = true\n")
+    monkeypatch.setattr(quorum, "SLOT_S", 0.01)
+    monkeypatch.setattr(quorum, "CATCH_UP_S", 0)
+    quorum.main(str(config), "0")
+    verdict = json.loads(capsys.readouterr().out)
+    assert (verdict["obstacle"], "n1" in verdict["warning"]) == ("", True)
+    assert verdict["valid_until"] > 0
 
 
 @pytest.mark.slow
