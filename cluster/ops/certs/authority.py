@@ -51,9 +51,11 @@ _STANDARD_CERTIFICATES = {
     "auditor": Role.AUDITOR,
     "gateway": Role.GATEWAY,
 }
-# Every certificate is valid for these hosts, so that a single-machine cluster needs no
-# configuration.
+# Certificates are valid for these hosts, so that a single-machine cluster needs no configuration.
 DEFAULT_HOSTS = ("localhost", "127.0.0.1", "::1", "mailraft")
+# A gateway serves its metrics over TLS. Its certificate is valid only for this name, because with
+# any host of a node, a compromised gateway could impersonate that node to clients.
+GATEWAY_HOST = "mailraft-gateway"
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,8 +211,9 @@ def issue(
         )
     authority = _load_authority(folder)
     lasts = dt.timedelta(days=CERTIFICATE_DAYS) if lasts is None else lasts
+    hosts = [GATEWAY_HOST] if role is Role.GATEWAY else [*DEFAULT_HOSTS, *hosts]
     alternatives = [
-        *(_parse_alternative_name(host) for host in dict.fromkeys([*DEFAULT_HOSTS, *hosts])),
+        *(_parse_alternative_name(host) for host in dict.fromkeys(hosts)),
         *(x509.UniformResourceIdentifier(uri) for uri in uris),
     ]
     identity = _make_identity(name, role, alternatives, authority, lasts)
@@ -389,6 +392,7 @@ def _is_usable(
         return False
     info = _read_info(directory / f"{name}.pem")
     is_fresh = info.days_left(dt.datetime.now(dt.UTC)) >= RENEW_DAYS
+    hosts = [GATEWAY_HOST] if role is Role.GATEWAY else hosts
     return is_fresh and parse_role(info.role) is role and set(hosts) <= set(info.hosts)
 
 
@@ -524,7 +528,7 @@ def _make_identity(
     key = ec.generate_private_key(ec.SECP256R1())
     # Nodes and routers are also clients of other nodes.
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if role.is_server:
+    if role.is_server or role is Role.GATEWAY:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
     issuer = authority.certificate
     certificate = (

@@ -115,3 +115,33 @@ async def test_a_non_loopback_address_requires_a_cluster_certificate(
         authority.roll(ours, step)
     assert (await get(create_tls_context(ours, "auditor"))).endswith(b"alive\n")
     await port.stop()
+
+
+async def test_a_gateway_can_be_scraped_but_cannot_impersonate_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A gateway's certificate is valid for its own server name, and for no name of a node."""
+    monkeypatch.setattr(probes, "is_loopback", lambda _: False)
+    for _ in range(2):
+        created = authority.ensure(tmp_path, authority.names_of([1]), hosts=["mail.example.org"])
+    assert not created
+    server, context = ProbeServer(dict), create_tls_context(tmp_path, "auditor")
+    await server.start("127.0.0.1:0", Credentials(tmp_path, "gateway"))
+
+    async def get(name: str) -> bytes:
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", server.port, ssl=context, server_hostname=name
+        )
+        try:
+            writer.write(b"GET /livez HTTP/1.1\r\n\r\n")
+            return await reader.read()
+        finally:
+            writer.transport.abort()
+
+    try:
+        assert (await get("mailraft-gateway")).endswith(b"alive\n")
+        for name in (*authority.DEFAULT_HOSTS, "mail.example.org"):
+            with pytest.raises(ssl.SSLCertVerificationError):
+                await get(name)
+    finally:
+        await server.stop()
