@@ -16,19 +16,16 @@ from mailraft.wire import errors
 log = logging.getLogger(__name__)
 
 
-async def provide_user_account(
-    mail: AsyncClient, addresses: AddressResolver, user_name: str
-) -> account_pb2.Account:
-    """Return the account of a user whom a back end has named, and create it if necessary.
+async def find_user_account(addresses: AddressResolver, user_name: str) -> str:
+    """Return the id of the account, existing or not, of a user whom a back end has named.
 
     Raises MailraftError.
     """
     try:
-        account_id = await addresses.find_user_account(user_name)
+        return await addresses.find_user_account(user_name)
     except UnusableNameError as error:
         log.warning("%s", error)
         raise
-    return await provide_account(mail, account_id)
 
 
 async def provide_account(mail: AsyncClient, account_id: str) -> account_pb2.Account:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
@@ -10,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.accounts import provide_account, provide_user_account
+from mailraft.gateway.auth.accounts import find_user_account, provide_account
 from mailraft.gateway.auth.authenticator import (
     Accepted,
     AuthenticationRequest,
@@ -22,11 +23,13 @@ from mailraft.gateway.auth.authenticator import (
 from mailraft.gateway.auth.calls import BackendCalls
 from mailraft.gateway.auth.store import STORE, StoreAuthenticator, read_account
 from mailraft.gateway.auth.throttle import LoginThrottle, ThrottledUser, get_network
-from mailraft.gateway.common.address_syntax import has_control_characters
+from mailraft.gateway.common.address_syntax import MailAddress, ascii_domain, has_control_characters
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
+
+log = logging.getLogger(__name__)
 
 LoginOutcome = Literal["ok", "wrong", "limited", "denied", "disabled", "unavailable"]
 
@@ -164,6 +167,7 @@ class LoginManager:
         self._master_ids = frozenset(options.master_users)
         self._master_names = {addresses.canonicalize(each) for each in options.master_users}
         self._master_separator = options.master_separator
+        self._recipient_domains = {ascii_domain(each) for each in options.recipient_domains}
         backends = [
             each if isinstance(each, Authenticator) else StoreAuthenticator(mail)
             for each in options.backends
@@ -218,7 +222,7 @@ class LoginManager:
         )
         progress.backend, accepted = await self._ask_backends(request, credentials.kind, claimed)
         if account is None or not accepted.incarnation:
-            account = await provide_user_account(self._client, self._addresses, accepted.name)
+            account = await self._provide_account(accepted.name, credentials.kind)
         progress.account_id = account.account_id
         user = self._admit(account)
         self._throttle.trust(get_network(progress.peer), _identify(account))
@@ -226,6 +230,21 @@ class LoginManager:
             self._throttle.trust(get_network(progress.peer), claimed)
         modseq = accepted.modseq or user.modseq
         return user._replace(modseq=modseq, password_name=accepted.password_name)
+
+    async def _provide_account(self, user_name: str, kind: SecretKind) -> account_pb2.Account:
+        """Return the account of a user whom a back end has accepted, and create it if necessary."""
+        account_id = await find_user_account(self._addresses, user_name)
+        domain = MailAddress.parse(account_id).domain  # A new local account has no domain.
+        if kind is not SecretKind.TOKEN or not domain or domain in self._recipient_domains:
+            return await provide_account(self._client, account_id)
+        # OpenID providers also issue tokens to guests, who must not be able to relay mail.
+        if account := await read_account(self._client, account_id):
+            return account
+        log.warning(
+            "the user of a token has no account, and none is created because the user's domain is "
+            "in neither domains nor login_recipient_domains"
+        )
+        raise AuthorizationError
 
     async def _ask_backends(
         self, request: AuthenticationRequest, kind: SecretKind, claimed: ThrottledUser

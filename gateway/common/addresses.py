@@ -315,7 +315,7 @@ class _Expansion:
         stale = set()
         for target in candidate_targets:
             await self._pacer.checkpoint()
-            if await self.directory.is_stale(entry, target, domain):
+            if await self.directory.is_stale(entry, target, domain, self._look_up):
                 stale.add(target)
         if stale:
             log.warning(

@@ -112,6 +112,7 @@ class AddressDirectory:
         self._domains = [ascii_domain(each) for each in domains]
         self._entries: dict[str, DirectoryEntry | None] = {}
         self._accounts: dict[str, account_pb2.Account] = {}
+        self._deleted_ms: dict[str, int] = {}  # This is for names that have no account at present.
         self._assumed: dict[str, DirectoryEntry] = {}
         self._index_refreshed = False
 
@@ -157,12 +158,14 @@ class AddressDirectory:
         """Return the account of a user whom a login back end has named. It may not exist yet.
 
         Aliases and address extensions are not followed, because a user named `info` or `alice+x`
-        must not gain access to the account `alice`. Raises UnusableNameError.
+        must not gain access to the account `alice`. Nor does such a user get a new account, which
+        would take over that mail. Raises UnusableNameError.
         """
         name = canonicalize(user_name, self._domains)
         address = MailAddress.parse(name)
         if (
             not address.local_part
+            or '"' in user_name  # Unquoting would give the user `"alice"` the account `alice`.
             or has_control_characters(name)
             or len(name.encode()) > limits.ACCOUNT_ID_MAX_BYTES
         ):
@@ -175,6 +178,13 @@ class AddressDirectory:
             return entry
         if any(self._entries.get(each) for key in names for each in self._candidate_names(key)):
             raise UnusableNameError("a login back end has returned the name of an alias as a user")
+        if RECIPIENT_DELIMITER in address.local_part:
+            for key, _ in keys:
+                if (entry := await self.find(MailAddress.parse(key))) and entry.extension:
+                    raise UnusableNameError(
+                        "a login back end has returned another user's address with an extension"
+                    )
+        self._index.check_available()  # The account may exist in another letter case.
         return DirectoryEntry(name, is_account=True)
 
     async def find_external(
@@ -209,10 +219,17 @@ class AddressDirectory:
             return await self.find(address, accounts_only=True)
         return entry
 
-    async def is_stale(self, holder: DirectoryEntry, target: str, domain: str) -> bool:
+    async def is_stale(
+        self,
+        holder: DirectoryEntry,
+        target: str,
+        domain: str,
+        look_up: RecipientLookup | None = None,
+    ) -> bool:
         """Return whether an alias target was meant for a deleted account whose name is reused.
 
-        Aliases and accounts are in different shards, so DeleteAccount cannot remove the target.
+        Aliases and accounts are in different shards, so DeleteAccount cannot remove the target. A
+        name that `look_up` knows counts as reused, because a delivery would create its account.
         """
         if not holder.targets_set_ms:
             return False
@@ -220,7 +237,18 @@ class AddressDirectory:
             entry = await self.find_target(holder, target, domain)
         except errors.AccountNotAllowedError:  # This client cannot deliver to that account anyway.
             return False
-        return entry is not None and holder.targets_set_ms <= entry.predecessor_deleted_ms
+        if entry is not None:
+            return holder.targets_set_ms <= entry.predecessor_deleted_ms
+        if look_up is None:
+            return False
+        address = MailAddress.parse(target)
+        address = address._replace(domain=address.domain or domain)
+        was_deleted = any(
+            holder.targets_set_ms <= self._deleted_ms.get(name, 0)
+            for key, _ in self._search_keys(address)
+            for name in self._candidate_names(key)
+        )
+        return was_deleted and await self.find_external(address, look_up) is not None
 
     async def filter_reused_names(self, targets: Sequence[str]) -> list[str]:
         """Return the alias targets that may name an account that was deleted and created again.
@@ -280,6 +308,7 @@ class AddressDirectory:
             # A lagging replica does not know a new account, and mail for it would bounce.
             account = await self._client.get_account(name, consistency=Consistency.LEASE)
         except errors.AccountNotFoundError as error:
+            self._deleted_ms[name] = int(error.metadata.get("deleted_time_ms", 0))
             if error.metadata.get("is_alias") == "false":  # Nodes of 0.4.0 do not report this.
                 return None
             try:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
+from mailraft.gateway.common.directory import UnusableNameError
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -22,6 +23,7 @@ _REPLIES: Mapping[type[errors.MailraftError], str] = {
     # The account existed at RCPT. If it was renamed, the retry finds it through its alias.
     errors.AccountNotFoundError: _RECIPIENT_CHANGED,
     BackendUnavailableError: "451 4.3.0 the user lookup has failed: try again later",
+    UnusableNameError: "451 4.3.5 the login back end has named a user who cannot have an account",
     errors.OverQuotaError: "452 4.2.2 the mailbox is full",
     errors.MessageTooLargeError: TOO_LARGE,
     errors.PermissionDeniedError: "451 4.7.0 the gateway is not permitted to deliver there",

@@ -86,6 +86,8 @@ class AccountHandler:
                 view = call.node.replica_for_account(request.account_id).view
                 is_alias = logins.has_alias(view, request.account_id)
                 rejection.metadata["is_alias"] = "true" if is_alias else "false"
+                if deleted_ms := queries.deletion_time_ms(view, request.account_id):
+                    rejection.metadata["deleted_time_ms"] = str(deleted_ms)
             raise
         record = await self._usage.read_account(snapshot.replica, request.account_id, call)
         # Counting the usage may have let the replica apply more entries.

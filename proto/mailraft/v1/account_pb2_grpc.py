@@ -75,7 +75,8 @@ class AccountServiceServicer:
 
     def GetAccount(self, request, context):
         """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
-        the key is_alias, with "true" if an alias has this name and "false" if none has.
+        the key is_alias, with "true" if an alias has this name and "false" if none has, and the key
+        deleted_time_ms if an account with this ID was deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,8 @@ class AccountServiceStub:
     """
     GetAccount: _grpc.UnaryUnaryMultiCallable[_account_pb2.GetAccountRequest, _account_pb2.GetAccountResponse]
     """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
-    the key is_alias, with "true" if an alias has this name and "false" if none has.
+    the key is_alias, with "true" if an alias has this name and "false" if none has, and the key
+    deleted_time_ms if an account with this ID was deleted.
     """
     ListAccounts: _grpc.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
@@ -64,7 +65,8 @@ class AccountServiceAsyncStub(AccountServiceStub):
     """
     GetAccount: _aio.UnaryUnaryMultiCallable[_account_pb2.GetAccountRequest, _account_pb2.GetAccountResponse]  # type: ignore[assignment]
     """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
-    the key is_alias, with "true" if an alias has this name and "false" if none has.
+    the key is_alias, with "true" if an alias has this name and "false" if none has, and the key
+    deleted_time_ms if an account with this ID was deleted.
     """
     ListAccounts: _aio.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]  # type: ignore[assignment]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
@@ -99,7 +101,8 @@ class AccountServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_account_pb2.GetAccountResponse, _abc.Awaitable[_account_pb2.GetAccountResponse]]:
         """Returns an account with its quota and usage. Errors: ACCOUNT_NOT_FOUND, whose metadata may have
-        the key is_alias, with "true" if an alias has this name and "false" if none has.
+        the key is_alias, with "true" if an alias has this name and "false" if none has, and the key
+        deleted_time_ms if an account with this ID was deleted.
         """
 
     @_abc_1.abstractmethod

@@ -74,6 +74,9 @@ async def test_logins_and_recipients(store, start_postfix, monkeypatch):
         for mechanism, start in (("OAUTHBEARER", "n,a=carol,"), ("XOAUTH2", "user=carol")):
             assert await log_in(f"{start}\x01auth=Bearer valid\x01\x01", mechanism) == [235, 250]
             assert await log_in(f"{start}\x01auth=Bearer old\x01\x01", mechanism) == [334, 535]
+        await store.disable_account("dave")
+        assert await log_in(f"\0dave@example.org\0{HOOK_PASSWORD}") == [535]
+        assert await send_to("dave@example.org") == 250
         await hook.stop()
         # Postfix reuses its smtpd processes, whose next login must not be affected.
         for _ in range(3):

@@ -15,9 +15,11 @@ from mailraft.gateway.auth.authenticator import (
     Authenticator,
     BackendUnavailableError,
     Refusal,
+    SecretKind,
 )
 from mailraft.gateway.auth.logins import (
     AuthenticationError,
+    AuthorizationError,
     LoginCredentials,
     LoginManager,
     LoginOptions,
@@ -94,13 +96,51 @@ async def test_a_user_gets_only_the_own_account(store):
         "dave": "Dave@example.org",
         "alice@example.org": "alice",
         "alice@example.com": "alice@example.com",
-        "alice+x": "alice+x",
+        "nobody+x": "nobody+x",
         "alice@example.com@example.org": "alice@example.com@example.org",
     }.items():
         assert (await log_in_with_password(logins, name, "right"))[0] == account_id
-    for name in ("info@example.org", "sales", "@example.org"):
+    for name in ("info@example.org", "sales", "@example.org", "alice+x", "sales+x", '"alice"'):
         with pytest.raises(errors.UnavailableError, match="has returned"):
             await log_in_with_password(logins, name, "right")
+
+
+async def test_an_outdated_name_index_creates_no_second_account(store, monkeypatch):
+    """While the names cannot be listed, `dave` is not created, because `Dave` may exist."""
+    logins = create_manager(store, FakeDirectory())
+    await log_in_with_password(logins, "carol", "right")
+    await store.create_account("Dave")
+
+    def fail(**_):
+        raise errors.UnavailableError
+
+    monkeypatch.setattr(store, "list_accounts", fail)
+    with pytest.raises(errors.UnavailableError):
+        await log_in_with_password(logins, "dave", "right")
+
+
+class FakeProvider(Authenticator):
+    """Accepts every token, which is the name of its user."""
+
+    name, secret_kind = "provider", SecretKind.TOKEN
+
+    async def authenticate(self, request):
+        return Accepted(request.secret)
+
+
+async def test_a_token_creates_no_account_in_a_foreign_domain(store):
+    """A guest of the OpenID provider gets no account, with which the guest could relay mail."""
+    await store.create_account("erin@example.com")
+    logins = create_manager(store, FakeProvider(), recipient_domains=["Example.NET"])
+
+    async def log_in(name):
+        return await logins.log_in(LoginCredentials("", name, kind=SecretKind.TOKEN), "", "imap")
+
+    for name in ("carol@example.org", "dave@example.net", "erin@example.com"):
+        await log_in(name)
+    with pytest.raises(AuthorizationError):
+        await log_in("guest@example.com")
+    assert "guest@example.com" not in await list_account_ids(store)
 
 
 async def test_a_refused_creation_is_temporary(store, monkeypatch):
@@ -224,3 +264,17 @@ async def test_master_users(store):
         # A name that does not end in a master user is not split.
         assert await gateway.log_in("imap", "alice*bob", "right") == "ok"
         assert gateway.attempts[-1].account == "alice*bob"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("disabled", ["alice", "admin"])
+async def test_a_master_login_needs_both_accounts_enabled(store, disabled):
+    """Disabling either the user or the master user rejects a master login in every protocol."""
+    await store.create_account("admin")
+    await store.disable_account(disabled)
+    options = LoginOptions([FakeDirectory()], master_users=["admin"])
+    async with run_login_gateway(store, options) as gateway:
+        for protocol in PROTOCOLS:
+            for name in (disabled, "alice*admin"):
+                assert await gateway.log_in(protocol, name, "right") == "failed"
+                assert gateway.attempts[-1].outcome == "disabled"

@@ -69,6 +69,19 @@ async def test_aliases_and_catch_alls(store, gateway):
     assert [await count_messages(store, each) for each in ("alice", "carol")] == [1, 2]
 
 
+@pytest.mark.parametrize("target", ["carol", "carol@example.org"])
+async def test_a_recreated_user_inherits_no_alias(store, gateway, target):
+    """A target that was meant for a deleted account is ignored even before the name is reused."""
+    await store.create_account("carol")
+    await store.set_alias("team@example.org", ["alice", target])
+    await store.delete_account("carol")
+    assert await gateway.look_up("aliases", "team@example.org") == "OK alice@example.org"
+    assert await gateway.look_up("senders", "team@example.org") == "OK alice"
+    assert await gateway.deliver("team@example.org") == 250
+    with pytest.raises(errors.AccountNotFoundError):
+        await store.get_account("carol")
+
+
 async def test_an_outage_defers_only_unknown_local_addresses(store, hook, gateway):
     """Nothing bounces or goes to a catch-all during an outage, and other mail is not affected."""
     await store.set_alias("@example.org", ["alice"])
