@@ -245,6 +245,19 @@ def test_fail2ban_logrotate_and_certbot_hook(site: Site, tmp_path: Path) -> None
         wait_until(lambda c=connect: certificate in host.try_run(c).stdout, "the new certificate")
 
 
+def test_renewed_cluster_certificates_need_no_restart(site: Site) -> None:
+    """A renewal replaces a host's certificates while its processes keep running."""
+    read = "cat /etc/mailraft/certs/node-3.pem"
+    site.change("", "mail3")  # The host lacks the changes of the previous stages.
+    site["mail3"].run("sh mail3.bundle")
+    certificate, processes = site["mail3"].run(read), site.list_processes("mail3")
+    site.change("--renew-certificates", "mail3")
+    site["mail3"].run("sh mail3.bundle")
+    assert site["mail3"].run(read) != certificate
+    assert site.list_processes("mail3") == processes
+    site.deliver("mail3", "mail3")
+
+
 def test_mail_is_delivered_while_a_host_is_down(site: Site) -> None:
     """Two hosts serve mail, neither restarts its node, and the third returns after a reboot."""
     site.change("--set node.stop_grace_s=6", *FIRST_HOSTS)
@@ -306,8 +319,8 @@ def test_fourth_host(site: Site) -> None:
     assert host.run("postconf -h myhostname") == "mail.example.org\n"
 
     def has_replicas() -> bool:
-        nodes = json.loads(site.run("mailraft node list --json"))["nodes"]
-        return any(each["node"]["id"] == 4 and each.get("replicas") for each in nodes)
+        nodes = json.loads(site.run("mailraft node list --json"))
+        return any(each["node"] == 4 and each["replicas"] for each in nodes)
 
     wait_until(has_replicas, "replicas on mail4")
     site.deliver("mail4", "mail4")

@@ -79,9 +79,12 @@ def test_the_verdict_is_printed_for_the_installer(
     """The module reads a node's settings, and prints the fields that the installer expects."""
     address = f"{ports.LOOPBACK}:{ports.choose(1)[0]}"
     node = cluster_pb2.Node(id=1, name="n1", address=address, weight_milli=1000)
-    mapfile.save(mapfile.make([node], 1), tmp_path / "map.json")
+    mapfile.save(tmp_path / "map.json", mapfile.make([node], 1))
     config = tmp_path / "node-1.toml"
-    config.write_text("node = 1\ndata_dir = 'data'\nmap_file = 'map.json'\ninsecure = true\n")
+    config.write_text(
+        f"node = 1\nlisten_address = '{address}'\n"
+        "data_dir = 'data'\nmap_file = 'map.json'\ninsecure = true\n"
+    )
     monkeypatch.setattr(quorum, "SLOT_S", 0.01)
     monkeypatch.setattr(quorum, "CATCH_UP_S", 0)
     quorum.main(str(config), "0")
