@@ -130,10 +130,13 @@ class _PostfixChecks:
         postfix, parameter = self._postfix, self.domain_parameter
         try:
             if parameter != "mydestination" and postfix.lists_domain("mydestination", domain):
+                # The other local domains must keep receiving their mail.
+                entries = postfix.list_values("mydestination")
+                kept = [each for each in entries if not postfix.matches_domain(each, domain)]
                 return Finding.failed(
                     domain,
                     "the domain is in mydestination, so its mail goes to the users of this machine",
-                    self._advise("mydestination=localhost"),
+                    self._advise(f"mydestination={','.join(kept) or 'localhost'}"),
                 )
             if postfix.lists_domain(parameter, domain):
                 return Finding.ok(domain, f"the domain is in {parameter}")

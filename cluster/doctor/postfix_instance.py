@@ -84,17 +84,17 @@ class Postfix:
 
     def lists_domain(self, parameter: str, domain: str) -> bool:
         """Return whether a domain list, such as virtual_mailbox_domains, matches a domain."""
-        for entry in self.list_values(parameter):
-            if entry.startswith("/"):
-                try:
-                    text = Path(entry).read_text("utf-8", errors="replace")
-                except OSError as error:
-                    raise ProgramError(f"cannot read {entry}: {error.strerror}") from error
-                if domain in split_list(re.sub(r"(?m)^\s*#.*", "", text).lower()):
-                    return True
-            elif entry.lower() == domain or (":" in entry and self.look_up(entry, domain)):
-                return True
-        return False
+        return any(self.matches_domain(each, domain) for each in self.list_values(parameter))
+
+    def matches_domain(self, entry: str, domain: str) -> bool:
+        """Return whether a name, a file or a lookup table in a domain list matches a domain."""
+        if entry.startswith("/"):
+            try:
+                text = Path(entry).read_text("utf-8", errors="replace")
+            except OSError as error:
+                raise ProgramError(f"cannot read {entry}: {error.strerror}") from error
+            return domain in split_list(re.sub(r"(?m)^\s*#.*", "", text).lower())
+        return entry.lower() == domain or (":" in entry and bool(self.look_up(entry, domain)))
 
     def list_queue(self) -> list[dict[str, Any]]:
         """Return the queued messages in the JSON object format of postqueue(1)."""

@@ -111,6 +111,7 @@ def test_processes_export_readiness_and_expiry_times(mail: MailHost) -> None:
         ("virtual_transport=virtual", "failed", ["virtual_transport=lmtp:inet:127.0.0.1:"]),
         ("virtual_mailbox_domains=a.example", "failed", ["domains=a.example,example.org"]),
         ("mydestination=inline:{example.org=x}", "failed", ["mydestination=localhost"]),
+        ("mydestination=a.example,example.org", "failed", ["mydestination=a.example`"]),
         ("virtual_alias_maps=static:x", "failed", ["maps=static:x,socketmap:inet:", ":aliases"]),
         ("smtpd_sasl_type=cyrus", "failed", ["-P", "/inet/smtpd_sasl_type=dovecot"]),
         ("smtpd_tls_key_file=/missing.pem", "failed", ["does not exist", "mail.key"]),
