@@ -20,6 +20,7 @@ PROCESSES_MAX = 10
 # The name is part of node names and certificate names, which have at most 63 characters.
 _HOST_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,46}[a-z0-9])?")
 _DNS_NAME = re.compile(r"([a-z0-9]([a-z0-9-]*[a-z0-9])?\.)*[a-z]([a-z0-9-]*[a-z0-9])?")
+_POSTFIX_KEY = re.compile(r"([^\s/=]+/[a-z-]+/)?\w[\w.-]*", re.ASCII)
 # These paths are written into systemd units and shell scripts.
 _PLAIN_PATH = re.compile(r"/[\w./@+-]+", re.ASCII)
 
@@ -54,6 +55,13 @@ def _validate_store(path: str) -> str:
     return path
 
 
+def _validate_postfix_key(key: str) -> str:
+    if not _POSTFIX_KEY.fullmatch(key):
+        raise ValueError("must be a parameter of main.cf, or SERVICE/TYPE/PARAMETER")
+    return key
+
+
+PostfixKey = Annotated[str, AfterValidator(_validate_postfix_key)]
 ProcessCount = Annotated[int, Field(ge=1, le=PROCESSES_MAX)]
 Cores = Annotated[int, Field(ge=1)]
 Settings = Annotated[dict[str, Any], Field(default_factory=dict)]
@@ -101,7 +109,7 @@ class Description(SettingsTable):
     backup: BackupDescription | None = None
     node: Settings
     gateway: Settings
-    postfix: dict[str, str | int] = Field(default_factory=dict)
+    postfix: dict[PostfixKey, str | int] = Field(default_factory=dict)
 
     @model_validator(mode="after")
     def _require_distinct_addresses(self) -> Self:

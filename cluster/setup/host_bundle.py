@@ -18,6 +18,7 @@ from mailraft.cluster.setup.directory import SetupDirectory
 from mailraft.cluster.setup.host_plan import HostPlan
 from mailraft.cluster.setup.installer import paths
 from mailraft.cluster.setup.installer.manifest import FileEntry, Manifest, Service
+from mailraft.cluster.setup.installer.postfix import combine_values
 from mailraft.cluster.setup.process_settings import (
     POSTFIX_LISTENERS,
     RenderedProcess,
@@ -179,5 +180,6 @@ def _build_postfix_fields(description: Description) -> dict[str, Any]:
         policy=POSTFIX_LISTENERS["postfix_policy_address"],
     )
     for name, value in description.postfix.items():
-        (overrides if "/" in name else main)[name] = str(value)
+        table = overrides if "/" in name else main
+        table[name] = combine_values(name, table.get(name, ""), str(value))
     return {"postfix_main": main, "postfix_master": master, "postfix_overrides": overrides}

@@ -161,6 +161,13 @@ def _render(
         )
     values = merge(fixed, defaults, custom)
     loaded = settings.validate(_SETTINGS_CLASSES[kind], values, source, table=kind)
+    for name, address in settings.list_listeners(loaded).items():
+        if address.startswith("/") and fixed.get("reuse_port"):
+            raise SettingsError(
+                f"bad setting {kind}.{name} in {source}: the gateways of a host cannot share a "
+                "Unix socket",
+                "use a TCP address, or set hosts.NAME.gateways to 1",
+            )
     stem = f"{SETTINGS_DIRECTORY}/{_get_file_stem(kind, number)}"
     in_file = {name: value for name, value in values.items() if name not in in_environment}
     files = {f"{stem}.toml": _HEADER + toml_format.format_document(in_file)}

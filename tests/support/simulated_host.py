@@ -21,6 +21,7 @@ from mailraft.cluster.setup.installer.archive import Bundle, write_bundle
 from mailraft.cluster.setup.installer.context import Installation, InstallOptions
 from mailraft.cluster.setup.installer.host import Host
 from mailraft.cluster.setup.installer.manifest import FileEntry, Manifest, Service
+from mailraft.cluster.setup.installer.paths import TLS_KEY
 from mailraft.cluster.setup.installer.services import QUORUM_MODULE
 from mailraft.cluster.setup.installer.state import State
 
@@ -38,6 +39,8 @@ FILES = {
 }
 DEBIAN_MAIN_CF = """\
 myhostname = vm
+mynetworks = 127.0.0.0/8
+relayhost =
 mydestination = $myhostname, example.org, localhost
 smtpd_tls_cert_file = /etc/ssl/certs/ssl-cert-snakeoil.pem
 """
@@ -152,7 +155,8 @@ class SimulatedHost(Host):
         elif command[1:] == ("version",):
             output = f"mailraft {self.path(command[0]).read_text()}\ncore: native\n"
         elif command[1:3] == ("config", "check"):
-            output = None if "invalid" in self.path(command[3]).read_text() else ""
+            inputs = (command[3], "/etc/mailraft/certs/node-1.key", TLS_KEY)
+            output = None if any(b"invalid" in (self.read(each) or b"") for each in inputs) else ""
         elif QUORUM_MODULE in command:
             verdict = {"obstacle": self.quorum_obstacle, "warning": "", "valid_until": 1e12}
             output = json.dumps(verdict)

@@ -12,15 +12,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .archive import Bundle
-from .context import Installation
+from .context import Installation, compute_fingerprint
 from .errors import InstallError, RefusedError
 from .manifest import FileEntry
-from .paths import TLS_CERTIFICATE, TLS_KEY, USER
+from .paths import FAIL2BAN_DIRECTORY, SETTINGS_DIRECTORY, TLS_CERTIFICATE, TLS_KEY, USER
 
 CERTBOT_DIRECTORY = "/etc/letsencrypt"
 CERTBOT_HOOK = f"{CERTBOT_DIRECTORY}/renewal-hooks/deploy/mailraft"
 # These files are never merged, and their content is never printed or copied into the state.
 _OPAQUE_SUFFIXES = (".key", ".pem", ".json")
+# Any other file in the settings directory may be a password that a setting refers to.
+_PRINTABLE_SUFFIXES = (".toml", ".env", ".sieve")
 _DIFF_LINES_MAX = 40
 
 
@@ -39,7 +41,13 @@ class FilePlan:
         self._run = run
         self._changes: dict[str, _Change] = {}
         self._notes: list[str] = []
-        self._wanted = {each: bundle.read_file(each) for each in run.manifest.files}
+        self._wanted = {
+            each: bundle.read_file(each)
+            for each in run.manifest.files
+            # The jail would keep an existing fail2ban from starting without the packages it needs.
+            if not (run.options.storage_only and each.path.startswith(FAIL2BAN_DIRECTORY))
+        }
+        self._tls_sources = run.state.tls_sources if run.manifest.tls_certificate else ""
         self.conflicts: list[str] = []
         if run.manifest.tls_certificate and not run.options.storage_only:
             self._plan_tls_copies()
@@ -80,6 +88,7 @@ class FilePlan:
             run.state.digests[entry.path] = entry.sha256
             if not entry.path.endswith(_OPAQUE_SUFFIXES):
                 run.state.texts[entry.path] = _decode(content)
+        run.state.tls_sources = self._tls_sources
         run.save_state()
 
     def _write(self, entry: FileEntry, content: bytes | None) -> None:
@@ -140,6 +149,11 @@ class FilePlan:
         """Copy the certificate for mail clients to a place where the gateway can read it."""
         manifest, host = self._run.manifest, self._run.host
         sources = {TLS_KEY: manifest.tls_key, TLS_CERTIFICATE: manifest.tls_certificate}
+        self._tls_sources = compute_fingerprint(map(host.read, sources.values()))
+        # A copy that differs from its unchanged source was renewed in place, and is the newer one.
+        keeps_copies = self._tls_sources == self._run.state.tls_sources and all(
+            map(host.read, sources)
+        )
         for path, source in sources.items():
             content = host.read(source)
             if content is None:
@@ -152,7 +166,9 @@ class FilePlan:
             current = host.read(path)
             # An earlier bundle may have contained the file, and it must not be removed now.
             installed = self._run.state.digests.pop(path, None)
-            if current != content:
+            if current != content and keeps_copies:
+                self._notes.append(f"{path} has local edits, which are kept")
+            elif current != content:
                 needs_backup = current is not None and _digest(current) != installed
                 self._changes[path] = _Change(
                     entry, content, f"copy {source} to {path}", needs_backup
@@ -172,7 +188,7 @@ def _render_certbot_hook(sources: dict[str, str]) -> bytes:
 
 def _describe_conflict(path: str, current: bytes, wanted: bytes) -> str:
     summary = f"{path} has local edits that conflict with the bundle"
-    if path.endswith(_OPAQUE_SUFFIXES):
+    if path.startswith(SETTINGS_DIRECTORY) and not path.endswith(_PRINTABLE_SUFFIXES):
         return summary
     local, new = (each.decode(errors="replace").splitlines() for each in (current, wanted))
     diff = list(difflib.unified_diff(local, new, "local", "bundle", n=0, lineterm=""))

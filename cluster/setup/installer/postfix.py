@@ -29,6 +29,18 @@ _OPTIONS = ("-", "-M", "-P")
 _SEPARATOR = r"[\s,]"
 
 
+def combine_values(key: str, standard: str, custom: str) -> str:
+    """Return a bundle's value for a parameter that the description sets to `custom`.
+
+    A list keeps the `standard` entries, without which Postfix would not consult the gateway.
+    """
+    custom = " ".join(custom.split())  # postconf reports values in this form.
+    if key not in _LISTS:
+        return custom
+    missing = [each for each in _split(standard) if _remove(custom, each) == custom]
+    return _add(key, custom, missing)
+
+
 class PostfixPlan:
     """The changes that connect Postfix to the gateway. Creating a plan changes nothing."""
 
@@ -37,6 +49,7 @@ class PostfixPlan:
         self._current = self._read_settings()
         self._is_new = run.state.postfix_is_new or not self._current
         self._previous = {} if self._is_new else run.state.postfix
+        self._packaged = {} if self._is_new else run.state.postfix_packaged
         self._notes: list[str] = []
         self.changes: dict[str, str] = {}
         self.conflicts: list[str] = []
@@ -55,12 +68,14 @@ class PostfixPlan:
                 self._plan_list(key, value)
             else:
                 self._plan_value(key, value)
+        self.removals: list[str] = []
+        for key, value in self._previous.items():
+            if key not in self._wanted and self._current.get(key) == value:
+                if key not in self._packaged:
+                    self.removals.append(key)
+                elif self._packaged[key] != value:
+                    self.changes[key] = self._packaged[key]
         self._plan_local_domains()
-        self.removals = [
-            key
-            for key, value in self._previous.items()
-            if key not in self._wanted and self._current.get(key) == value
-        ]
         if self._current.get("inet_interfaces") in ("loopback-only", "localhost", "127.0.0.1"):
             self._notes.append("Postfix accepts no mail from other hosts: see its inet_interfaces")
 
@@ -68,6 +83,8 @@ class PostfixPlan:
         run = self._run
         for note in self._notes:
             run.note(note)
+        if self._is_new and not run.state.postfix_packaged:
+            self._record_packaged_values()
         commands: dict[str, list[str]] = {}
         for key, value in self.changes.items():
             was = f" (was: {self._current[key]})" if self._current.get(key) else ""
@@ -86,6 +103,14 @@ class PostfixPlan:
         run.state.postfix, run.state.postfix_is_new = self._wanted, False
         run.save_state()
 
+    def _record_packaged_values(self) -> None:
+        """Record main.cf before the first change, so that a resumed run does not record its own."""
+        values = {key: value for key, value in self._current.items() if "/" not in key}
+        if "mydestination" in self.changes:  # The package may have listed a mail domain there.
+            values["mydestination"] = self.changes["mydestination"]
+        self._run.state.postfix_packaged = values
+        self._run.save_state()
+
     def _read_settings(self) -> dict[str, str]:
         """Return the explicit settings, or nothing if Postfix is not installed."""
         host = self._run.host
@@ -100,7 +125,8 @@ class PostfixPlan:
         return settings
 
     def _plan_value(self, key: str, wanted: str) -> None:
-        current, previous = self._current.get(key), self._previous.get(key)
+        current = self._current.get(key)
+        previous = self._previous.get(key, self._packaged.get(key))
         if current is None:
             current = self._get_default_in_use(key)
         if current == wanted:
@@ -142,6 +168,15 @@ class PostfixPlan:
     def _plan_list(self, key: str, value: str) -> None:
         current = self._current.get(key)
         wanted, previous = _split(value), _split(self._previous.get(key, ""))
+        if current == value:
+            return
+        if current is not None and current == self._previous.get(key):
+            self.changes[key] = value
+            return
+        # The order of restrictions decides who may send mail, so two lists are never interleaved.
+        if key == _PREPENDED and current and len(wanted) > 1 and wanted != previous:
+            self._plan_conflict(key, current, value)
+            return
         # While a list of domains is unset, Postfix searches the corresponding lookup tables.
         default = self._list_other_tables(key.replace("_domains", "_maps"))
         result = default if current is None else current
@@ -153,8 +188,7 @@ class PostfixPlan:
         for entry in missing:
             if entry not in added:
                 self._notes.append(f"{entry} was removed from Postfix's {key}, and stays removed")
-        parts = [*added, result] if key == _PREPENDED else [result, *added]
-        result = ", ".join(filter(None, parts))
+        result = _add(key, result, added)
         if result != current:
             self.changes[key] = result
 
@@ -168,12 +202,13 @@ class PostfixPlan:
     def _plan_local_domains(self) -> None:
         """Remove the mail domains from mydestination, which takes precedence over virtual ones."""
         key = "mydestination"
-        current = self._current.get(key, "$myhostname, localhost.$mydomain, localhost")
+        planned = {**self._current, **self.changes}
+        current = planned.get(key, "$myhostname, localhost.$mydomain, localhost")
         domains = _split(self._wanted.get("virtual_mailbox_domains", ""))
-        hostname = {**self._current, **self.changes}.get("myhostname", "")
+        hostname = planned.get("myhostname", "")
         variables = {
             "myhostname": hostname,
-            "mydomain": self._current.get("mydomain", hostname.partition(".")[2]),
+            "mydomain": planned.get("mydomain", hostname.partition(".")[2]),
         }
         result = current
         for entry in domains:
@@ -190,6 +225,11 @@ class PostfixPlan:
 
 def _split(value: str) -> list[str]:
     return [each.strip() for each in value.split(",") if each.strip()]
+
+
+def _add(key: str, value: str, entries: list[str]) -> str:
+    parts = [*entries, value] if key == _PREPENDED else [value, *entries]
+    return ", ".join(filter(None, parts))
 
 
 def _remove(value: str, entry: str) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, QuorumError, RefusedError
 from .manifest import Service
-from .paths import UNIT_DIRECTORY, USER
+from .paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY, USER
 
 QUORUM_MODULE = "mailraft.cluster.setup.quorum"
 _POLL_S = 0.5
@@ -73,11 +73,19 @@ class ServicePlan:
         ]
 
     def check_settings(self) -> None:
-        """Run `mailraft config check` of the new program for each service that will start."""
+        """Run `mailraft config check` of the new program for each service that will start.
+
+        All services are checked if a certificate has changed, because they load it while they run.
+        """
         if self._run.options.dry_run:
             return
+        paths = {TLS_CERTIFICATE, TLS_KEY, *(each.path for each in self._run.manifest.files)}
+        certificates = compute_fingerprint(
+            self._read(each) for each in sorted(paths) if each.endswith((".pem", ".key"))
+        )
+        checks_all = certificates != self._run.state.checked_certificates
         for service in self._services:
-            if service.config and self._find_reason_to_start(service):
+            if service.config and (checks_all or self._find_reason_to_start(service)):
                 result = self._host.try_run(
                     *(f"{self._directory}/bin/mailraft", "config", "check", service.config),
                     user=USER,
@@ -88,6 +96,7 @@ class ServicePlan:
                         f"{service.config} is not valid: {result.stderr.strip()}",
                         "the previous files were restored, and no service was restarted",
                     )
+        self._run.state.checked_certificates = certificates
 
     def apply(self) -> None:
         """Start or restart the services one at a time, and stop at the first that fails."""

@@ -23,8 +23,14 @@ class State:
     # The SHA-256 digest of each file in the last bundle, and the text of those that can be merged.
     digests: dict[str, str] = field(default_factory=dict)
     texts: dict[str, str] = field(default_factory=dict)
+    # A digest of the host's TLS certificate and key when they were last copied.
+    tls_sources: str = ""
+    # A digest of the certificates and keys that have last passed `mailraft config check`.
+    checked_certificates: str = ""
     # The value of each Postfix parameter in the last bundle.
     postfix: dict[str, str] = field(default_factory=dict)
+    # The parameters that Debian's package has generated, if the installer has installed it.
+    postfix_packaged: dict[str, str] = field(default_factory=dict)
     # Whether the installer has installed Postfix and has not configured it yet.
     postfix_is_new: bool = False
     # The kind of each mailraft unit.

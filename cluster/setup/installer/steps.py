@@ -11,7 +11,7 @@ from .archive import Bundle
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, RefusedError
 from .files import FilePlan
-from .paths import MAP_FILE, SETTINGS_DIRECTORY, TLS_CERTIFICATE
+from .paths import FAIL2BAN_DIRECTORY, MAP_FILE, SETTINGS_DIRECTORY, TLS_CERTIFICATE
 from .postfix import MAIN_CF, MASTER_CF, PostfixPlan
 
 _FAIL2BAN_START_S = 30.0
@@ -135,7 +135,7 @@ def _configure_postfix(run: Installation, files: FilePlan) -> None:
 
 def _configure_fail2ban(run: Installation, files: FilePlan) -> None:
     host = run.host
-    paths = [each.path for each in run.manifest.files if each.path.startswith("/etc/fail2ban/")]
+    paths = [each.path for each in run.manifest.files if each.path.startswith(FAIL2BAN_DIRECTORY)]
     running = not host.try_run("systemctl", "is-active", "fail2ban").returncode
     changes = len(run.changes)
     services.reload_if_changed(

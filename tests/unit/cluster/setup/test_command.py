@@ -141,6 +141,30 @@ def test_extra_settings_reach_the_hosts_with_their_files(admin: Administrator) -
     assert admin.read_bundle("mail1")["rspamd.secret"] == b"two"
 
 
+def test_postfix_lists_keep_the_entries_of_mailraft(admin: Administrator) -> None:
+    """A lookup table or a restriction in the description does not disconnect the gateway."""
+    admin.create(
+        *name_hosts(1),
+        "--set=postfix.virtual_alias_maps=hash:/etc/postfix/virtual",
+        "--set=postfix.smtpd_recipient_restrictions=reject_rbl_client rbl.example",
+        "--set=postfix.virtual_alias_domains=alias.example",
+    )
+    main = admin.open_bundle("mail1").manifest.postfix_main
+    assert main["virtual_alias_maps"].startswith("hash:/etc/postfix/virtual, socketmap:")
+    policy, restriction = main["smtpd_recipient_restrictions"].split(", ")
+    assert (policy.split()[0], restriction) == (
+        "check_policy_service",
+        "reject_rbl_client rbl.example",
+    )
+    assert main["virtual_alias_domains"] == "alias.example"
+
+
+def test_gateways_cannot_share_a_unix_socket(admin: Administrator) -> None:
+    """The second gateway would take the socket away from the first."""
+    admin.create(*name_hosts(1), "--set=gateway.imap_address=/run/mailraft/imap")
+    assert "cannot share a Unix socket" in admin.read_error("--set=hosts.mail1.gateways=2")
+
+
 def test_ldap_logins_add_their_extra(admin: Administrator) -> None:
     """The program is built again with bonsai, and the bind password travels in the bundle."""
     admin.create(*name_hosts(1))
@@ -182,6 +206,7 @@ def test_an_absolute_certificate_path_is_on_the_hosts(admin: Administrator) -> N
         ("--set=node.data_dir=/srv", "the setup determines this value"),
         ("--set=gateway.insecure=true", "the setup determines this value"),
         ("--set=gateway.sieve_before=absent", "refers to absent, which is not in"),
+        ("--set=postfix.a/b/c/d=1", "must be a parameter of main.cf"),
         ("--set=hosts=3", "bad setting hosts"),
         ("--set=core=3", "did you mean cores"),
         ("--unset=domains", "add --domain"),

@@ -16,7 +16,7 @@ from mailraft.cluster.setup import installer
 from mailraft.cluster.setup.installer.archive import Bundle
 from mailraft.cluster.setup.installer.errors import InstallError, QuorumError, RefusedError
 from mailraft.cluster.setup.installer.files import CERTBOT_HOOK
-from mailraft.cluster.setup.installer.paths import TLS_KEY
+from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY
 from simulated_host import (
     FILES,
     GATEWAY,
@@ -182,14 +182,14 @@ def test_local_edits_are_kept_and_merged(host: SimulatedHost, tmp_path: Path) ->
         assert host.running[GATEWAY.unit][1] == edited.replace("'a'", server).encode()
 
 
-@pytest.mark.parametrize("path", [NODE_CONFIG, KEY])
+@pytest.mark.parametrize("path", [NODE_CONFIG, KEY, "/etc/mailraft/ldap.secret"])
 def test_a_conflict_needs_a_decision(host: SimulatedHost, tmp_path: Path, path: str) -> None:
-    """A conflict changes nothing and shows no key. Replacing the file saves a copy."""
+    """A conflict changes nothing and shows no secret. Replacing the file saves a copy."""
     host.path(path).write_text("mine\n")
     bundle, before = _bundle(tmp_path, {path: "theirs\n"}, **UPGRADE), host.list_files()
     with pytest.raises(RefusedError, match=f"{path} has local edits that conflict") as raised:
         install(host, bundle)
-    assert ("theirs" in raised.value.message) == (path != KEY)
+    assert ("theirs" in raised.value.message) == (path == NODE_CONFIG)
     assert host.list_files() == before
 
     install(host, bundle, on_conflict="replace")
@@ -247,11 +247,45 @@ def test_the_tls_certificate_is_copied(host: SimulatedHost, tmp_path: Path) -> N
     assert key in host.path(CERTBOT_HOOK).read_text()
 
 
+def test_a_locally_renewed_tls_certificate_is_kept(host: SimulatedHost, tmp_path: Path) -> None:
+    """Unchanged sources do not replace a renewed copy, unless one of its files is deleted."""
+    bundle = _bundle(tmp_path, tls_certificate="/a.pem", tls_key="/a.key")
+    for path in ("/a.pem", "/a.key"):
+        host.write(path, b"old", 0o600)
+    install(host, bundle)
+    host.write(TLS_CERTIFICATE, b"renewed", 0o640)
+    assert "local edits" in install(host, bundle).notes[0]
+    assert host.read(TLS_CERTIFICATE) == b"renewed"
+    host.path(TLS_KEY).unlink()
+    install(host, bundle)
+    assert (host.read(TLS_CERTIFICATE), host.read(TLS_KEY)) == (b"old", b"old")
+
+
+def test_an_unusable_certificate_is_rolled_back(host: SimulatedHost, tmp_path: Path) -> None:
+    """Certificates are checked although they cause no restart, also after an interrupted run."""
+    with pytest.raises(RefusedError, match="is not valid"):
+        install(host, _bundle(tmp_path, {KEY: "invalid\n"}))
+    assert host.path(KEY).read_text() == FILES[KEY]
+
+    host.write("/a.pem", b"certificate", 0o600)
+    host.write("/a.key", b"invalid", 0o600)
+    bundle = _bundle(tmp_path, tls_certificate="/a.pem", tls_key="/a.key")
+    with pytest.raises(RefusedError, match="is not valid"):
+        install(host, bundle)
+    assert host.read(TLS_KEY) is None
+
+    host.write(TLS_CERTIFICATE, b"certificate", 0o600)
+    host.write(TLS_KEY, b"invalid", 0o600)
+    with pytest.raises(RefusedError, match="is not valid"):
+        install(host, bundle)
+
+
 def test_storage_only_leaves_the_mail_ports_alone(tmp_path: Path) -> None:
-    """With --storage-only, neither a gateway nor Postfix is started."""
+    """With --storage-only, no gateway or Postfix is started, and fail2ban gets no jail."""
     host = SimulatedHost(tmp_path / "host")
     install(host, make_bundle(tmp_path), storage_only=True)
     assert (list(host.running), "postfix" in host.packages) == ([NODE.unit], False)
+    assert not host.path("/etc/fail2ban").exists()
 
 
 @needs_postconf

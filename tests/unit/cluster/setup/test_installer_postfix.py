@@ -137,6 +137,36 @@ def test_a_parameter_that_leaves_the_bundle_is_unset(host: SimulatedHost, tmp_pa
     assert _get(host, "relayhost") == ""
 
 
+def _install_with(host: SimulatedHost, directory: Path, **parameters: str) -> None:
+    main = make_bundle(directory).manifest.postfix_main
+    install(host, make_bundle(directory, postfix_main=main | parameters))
+
+
+def test_the_values_of_the_package_are_not_edits(host: SimulatedHost, tmp_path: Path) -> None:
+    """A later bundle replaces a value that Debian has generated, and restores it afterwards."""
+    _install_with(host, tmp_path)
+    _install_with(host, tmp_path, relayhost="[relay.example]", mynetworks="10.0.0.0/8")
+    assert (_get(host, "relayhost"), _get(host, "mynetworks")) == ("[relay.example]", "10.0.0.0/8")
+    _install_with(host, tmp_path)
+    assert (_get(host, "relayhost"), _get(host, "mynetworks")) == ("", "127.0.0.0/8")
+
+
+def test_restrictions_keep_their_order(host: SimulatedHost, tmp_path: Path) -> None:
+    """A final `permit` never moves to the front, and two edited lists are not interleaved."""
+    key, first = "smtpd_recipient_restrictions", "check_policy_service inet:h:4"
+    for value in (
+        f"{first}, reject_unauth_destination",
+        f"{first}, reject_unauth_destination, permit",
+    ):
+        _install_with(host, tmp_path, **{key: value})
+        assert _get(host, key) == value
+    host.run("postconf", "-e", f"{key}=permit_mynetworks, {value}")
+    _install_with(host, tmp_path, **{key: value})
+    assert _get(host, key) == f"permit_mynetworks, {value}"
+    with pytest.raises(RefusedError, match=f"Postfix has {key} ="):
+        _install_with(host, tmp_path, **{key: f"{first}, reject_unauth_destination, reject"})
+
+
 def test_the_guide_lists_the_settings_of_a_bundle() -> None:
     """The commands for a setup by hand, which tests/compat/postfix runs, equal a bundle."""
     text = (ROOT / "docs/mail-server.md").read_text("utf-8").replace("\\\n", " ")
