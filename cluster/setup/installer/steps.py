@@ -11,7 +11,7 @@ from .archive import Bundle
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, RefusedError
 from .files import FilePlan
-from .paths import FAIL2BAN_DIRECTORY, MAP_FILE, SETTINGS_DIRECTORY, TLS_CERTIFICATE
+from .paths import DATA_DIRECTORY, FAIL2BAN_DIRECTORY, MAP_FILE, SETTINGS_DIRECTORY, TLS_CERTIFICATE
 from .postfix import MAIN_CF, MASTER_CF, PostfixPlan
 
 _FAIL2BAN_START_S = 30.0
@@ -26,6 +26,7 @@ def install(run: Installation, bundle: Bundle) -> None:
     services.check_no_node_is_dropped(run)
     files = FilePlan(run, bundle)
     _check_data_directories(run, files)
+    _check_no_second_cluster(run, files)
     _refuse_conflicts(files.conflicts + (PostfixPlan(run).conflicts if serves_mail else []))
 
     state.cluster_id, state.host = manifest.cluster_id, manifest.host
@@ -97,6 +98,38 @@ def _check_data_directories(run: Installation, files: FilePlan) -> None:
                     f"{config} has its data in {old}, but the bundle expects it in {new}",
                     "stop the node, and move or mount its data there",
                 )
+
+
+def _check_no_second_cluster(run: Installation, files: FilePlan) -> None:
+    """Raise RefusedError if a host without data would form a cluster apart from the other hosts.
+
+    The bundles that add hosts to a single one have a map in which the first host is still the only
+    voter. With an empty disk, it would elect itself and reject the mail of every account.
+    """
+    own = {each.node for each in run.manifest.services if each.node}
+    try:
+        cluster_map = json.loads(files.read(MAP_FILE) or b"{}")
+        members = {
+            each["id"] for each in cluster_map["nodes"] if each.get("state") != "NODE_STATE_REMOVED"
+        }
+        voters = {
+            each["node_id"]
+            for each in cluster_map["meta"]["replicas"]
+            if each.get("role") == "REPLICA_ROLE_VOTER"
+        }
+    except (ValueError, KeyError, TypeError):
+        return  # `mailraft config check` reports a damaged map.
+    has_data = any(
+        each.name != "lost+found"
+        for node in voters
+        for each in run.host.path(f"{DATA_DIRECTORY}/node-{node}").glob("*")
+    )
+    if voters <= own and members - own and not has_data:
+        raise RefusedError(
+            "this host has no data, but the bundle's map names it as the only host with replicas",
+            "mount its data, or run `mailraft setup` again and install the new bundle; if no other "
+            "host has received replicas, create a new cluster and restore a backup",
+        )
 
 
 def _parse_data_dir(content: bytes | None) -> str:

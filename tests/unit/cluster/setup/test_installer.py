@@ -12,11 +12,13 @@ from typing import Any
 
 import pytest
 
+from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.setup import installer
 from mailraft.cluster.setup.installer.archive import Bundle
 from mailraft.cluster.setup.installer.errors import InstallError, QuorumError, RefusedError
 from mailraft.cluster.setup.installer.files import CERTBOT_HOOK
-from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY
+from mailraft.cluster.setup.installer.paths import MAP_FILE, TLS_CERTIFICATE, TLS_KEY
+from mailraft.v1 import cluster_pb2
 from simulated_host import (
     FILES,
     GATEWAY,
@@ -167,6 +169,32 @@ def test_a_node_never_leaves_its_data_behind(host: SimulatedHost, tmp_path: Path
     host.path("/srv/mail").replace(host.path("/var/lib/mailraft/node-1"))
     install(host, bundle, on_conflict="replace")
     assert host.restarts == [NODE.unit]
+
+
+def test_an_empty_host_does_not_form_a_second_cluster(tmp_path: Path) -> None:
+    """A map from before the replicas moved to the other hosts is accepted only with the data."""
+    nodes = [
+        cluster_pb2.Node(
+            id=number,
+            name=f"n{number}",
+            address=f"10.0.0.{number}:7400",
+            state=cluster_pb2.NODE_STATE_ACTIVE,
+            weight_milli=1000,
+        )
+        for number in (1, 2, 3)
+    ]
+
+    def install_map(host: SimulatedHost, cluster_map: cluster_pb2.ClusterMap) -> None:
+        install(host, _bundle(tmp_path, {MAP_FILE: mapfile.format_map(cluster_map)}))
+
+    for count in (1, 2, 3):
+        install_map(SimulatedHost(tmp_path / str(count)), mapfile.make(nodes[:count], 2))
+    grown, host = mapfile.make(nodes[:1], 2), SimulatedHost(tmp_path / "host")
+    grown.nodes.extend(nodes[1:])
+    with pytest.raises(RefusedError, match="this host has no data"):
+        install_map(host, grown)
+    host.write("/var/lib/mailraft/node-1/map.json", b"", 0o600)
+    install_map(host, grown)
 
 
 def test_local_edits_are_kept_and_merged(host: SimulatedHost, tmp_path: Path) -> None:
