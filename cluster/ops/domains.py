@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Self
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
 from mailraft.cluster.ops.alias_references import AliasChange, AliasReferences, list_entries
 from mailraft.gateway.common.address_syntax import (
+    RECIPIENT_DELIMITER,
     MailAddress,
     ascii_domain,
     fold,
@@ -111,7 +112,9 @@ class DomainRename:
         if catch_all is not None and self._is_moving(catch_all):
             targets = AliasChange(catch_all, stale.get(catch_all, {})).targets
             if targets:
-                await self._client.set_alias(f"@{self.new}", self._rename_all(targets))
+                # The targets keep their old addresses until `move_aliases`. A new address may name
+                # an unfinished copy, whose deletion would remove it from the catch-all.
+                await self._client.set_alias(f"@{self.new}", list(map(self._qualify, targets)))
         name = catch_all.name if catch_all else f"@{self.old}"
         await self._client.set_alias(name, [f"@{self.new}"])
 
@@ -171,28 +174,45 @@ class DomainRename:
             and not self._points_back(entry)
         ]
 
-    def _rename_all(self, targets: Sequence[str]) -> list[str]:
+    def _rename_all(self, targets: Iterable[str]) -> list[str]:
         return list(dict.fromkeys(map(self.rename, targets)))
 
+    def _qualify(self, target: str) -> str:
+        """Append the old domain to a target that refers to a name in that domain."""
+        user = target.partition(RECIPIENT_DELIMITER)[0]
+        if "@" in target or any(fold(each) in self._by_name for each in (target, user)):
+            return target
+        is_in_domain = any(fold(f"{each}@{self.old}") in self._by_name for each in (target, user))
+        return f"{target}@{self.old}" if is_in_domain else target
+
     def _check_conflicts(self) -> None:
-        conflicts = []
+        conflicts, new_names = [], dict[str, str]()
         for entry in filter(self._is_moving, self._entries):
             name = self.rename(entry.name)
             if len(name.encode()) > limits.ACCOUNT_ID_MAX_BYTES:
                 raise SettingsError(f"{name} is longer than {limits.ACCOUNT_ID_MAX_BYTES} bytes")
+            if name in new_names:
+                raise NameConflictError(
+                    f"{new_names[name]} and {entry.name} would both become {name}",
+                    "rename or delete one of them first",
+                )
+            new_names[name] = entry.name
             existing = self._by_name.get(fold(name))
             if existing is None or self._points_back(existing):
                 continue
             # An interrupted rename may have copied an alias already.
-            is_copy = self._rename_all(existing.targets) == self._rename_all(entry.targets)
-            if entry.is_account or existing.is_account or not is_copy:
+            copied, original = (
+                self._rename_all(map(self._qualify, each.targets)) for each in (existing, entry)
+            )
+            if entry.is_account or existing.is_account or copied != original:
                 conflicts.append(existing.name)
         if conflicts:
             listed = ", ".join(conflicts[:LISTED_NAMES_MAX])
             raise NameConflictError(
                 f"{len(conflicts)} addresses already exist in {self.new}: {listed}"
                 + ", ..." * (len(conflicts) > LISTED_NAMES_MAX),
-                "rename or delete them first; after an interruption, one may be an unfinished copy",
+                "rename or delete them first; an unfinished copy from an interrupted run may hold "
+                "new mail, so keep that",
             )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.cli.mail import renaming
-from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.output import emit, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.progress import show_progress
 
@@ -85,11 +86,16 @@ async def rename(
         await plan.map_domain()
         with show_progress("copied", total, in_bytes=False) as bar:
             for account, operator in zip(plan.accounts, operators, strict=True):
-                await plan.release_name(account)
-                await renaming.rename_account(
-                    session, account, plan.rename(account), bar, operator, keep_aliases
-                )
-                await plan.keep_old_address(account)
+                renamed = plan.rename(account)
+                try:
+                    await plan.release_name(account)
+                    await renaming.rename_account(
+                        session, account, renamed, bar, operator, keep_aliases
+                    )
+                    await plan.keep_old_address(account)
+                except BaseException:
+                    print_text(_describe_recovery(account, renamed), err=True)
+                    raise
         await plan.move_aliases(drop_old_addresses=drop_old_addresses)
     document = {
         "domain": plan.new,
@@ -107,3 +113,13 @@ async def rename(
     if dry_run:
         names = (*plan.accounts, *plan.aliases)
         session.print_table(("BEFORE", "AFTER"), [(each, plan.rename(each)) for each in names])
+
+
+def _describe_recovery(old: str, new: str) -> str:
+    """Return the steps after an interruption that a later run cannot take by itself."""
+    return (
+        f"if {old} still exists, {new} may have received mail that it lacks, so keep that mail "
+        f"before you delete the copy\n"
+        f"if {old} no longer exists, keep its address with: "
+        f"{shlex.join(['mailraft', 'alias', 'set', old, new])}"
+    )
