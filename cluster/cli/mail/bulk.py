@@ -13,7 +13,7 @@ from mailraft.cluster.backup.concurrency import run_concurrently
 from mailraft.cluster.cli.mail.query import MessageQuery, parse
 from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.session import CommandSession
-from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
+from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError, UnreachableError
 from mailraft.cluster.progress import show_progress
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
@@ -115,7 +115,7 @@ class BulkRun:
                 return
             try:
                 results[account] = await step(account)
-            except (errors.UnavailableError, errors.TimedOutError) as error:
+            except (errors.UnavailableError, errors.TimedOutError, UnreachableError) as error:
                 self._unavailable_accounts += 1
                 self.record_failure(account, error.message)
             except (errors.MailraftError, ClusterError) as error:
@@ -128,7 +128,7 @@ class BulkRun:
             await run_concurrently((partial(run_one, each) for each in accounts), concurrency)
         for account in accounts:
             if account not in results:
-                self.failures.setdefault(account, "not tried, because the cluster is unavailable")
+                self.failures.setdefault(account, "not tried, because a server is unavailable")
         return {each: results[each] for each in accounts if each in results}
 
     def record_failure(self, account: str, reason: str) -> None:

@@ -87,7 +87,9 @@ async def import_account(
         elif options.create:
             with contextlib.suppress(errors.AccountExistsError):
                 await client.create_account(account)
-        with show_progress("importing", message_source.size_bytes(), visible=show_bar) as bar:
+        # Measuring a directory blocks the event loop, on which other imports may be waiting.
+        size_bytes = message_source.size_bytes() if show_bar else 0
+        with show_progress("importing", size_bytes, visible=show_bar) as bar:
             importer = Importer(client, account, message_source, import_state, options.mailbox, bar)
             if server:
                 server.needs_guids = partial(needs_guids, import_state)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, prin
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError, FileError, SettingsError
 from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.sources.imap_login import obtain_secret
 from mailraft.cluster.migrate.sources.template import LocationTemplate
 
 # Each import has several writes in flight, and buffers their messages.
@@ -34,12 +36,10 @@ async def import_accounts(
     state_template, sieve_template = (
         LocationTemplate(str(e)) if e else None for e in (state, sieve)
     )
-    if template.is_url and not (options.password or options.password_file or options.token_file):
-        raise SettingsError(
-            "an import of many accounts over IMAP needs --password-stdin, "
-            "--password-file or --token-file",
-            "log in as a master user, as in imaps://%u*admin@host",
-        )
+    if template.is_url and not options.password:
+        # A prompt or a pipe yields the password only once. A token is read for every login.
+        secret = obtain_secret("the master user", options.password_file, options.token_file)
+        options = replace(options, password=secret) if isinstance(secret, str) else options
     run = bulk.BulkRun(session)
     # Accounts outside the pattern count too, because they may own one of the paths.
     accounts = await bulk.list_matching_accounts(session, "*")

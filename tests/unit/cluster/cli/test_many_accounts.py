@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,12 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
+from imap_gateway import PASSWORD, run_gateway
 from mailraft.client import AsyncClient, Client, errors
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.mail import bulk
-from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.errors import ExitCode, UnreachableError
+from mailraft.cluster.migrate.sources.imap import ImapSource
 from mailraft.cluster.migrate.sources.template import LocationTemplate
 from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.wire import passwords
@@ -226,6 +229,56 @@ def test_import_reads_an_mbox_spool_twice(store: Store, tmp_path: Path) -> None:
     assert store.count_messages() == {"ann": 1}
 
 
+@pytest.mark.slow
+def test_import_over_imap_reads_the_password_once(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The password may come from a pipe or from the environment."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "source").mkdir()
+    reader, writer = os.pipe()
+    os.write(writer, PASSWORD.encode())
+    os.close(writer)
+
+    async def import_twice(address: str) -> list[Any]:
+        async with run_gateway(address) as port:
+            words = ("mail", "import", "--all", f"imap://%u@127.0.0.1:{port}")
+            options = ("--password-file", f"/dev/fd/{reader}")
+            first = await asyncio.to_thread(store.run_json, *words, *options)
+            monkeypatch.setenv("MAILRAFT_IMAP_PASSWORD", PASSWORD)
+            return [first, await asyncio.to_thread(store.run_json, *words)]
+
+    with os.fdopen(reader), serve_node(tmp_path / "source") as address:
+        source = Store(address)
+        with source.client:
+            for account in ("ann@a.test", "bob@a.test"):
+                source.add(account, INBOX=[account])
+                store.add(account)
+        reports = asyncio.run(import_twice(address))
+    assert [[each["imported"] for each in run["accounts"]] for run in reports] == [[1, 1], [0, 0]]
+    found = store.run_json("mail", "search", "--all")["messages"]
+    assert [each["subject"] for each in found] == [each["account"] for each in found]
+
+
+def test_an_unreachable_imap_server_ends_the_import(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A run does not wait for the connection timeout of every account."""
+    for number in range(10):
+        store.add(f"user{number}")
+
+    def connect(_: ImapSource) -> None:
+        raise UnreachableError("cannot connect")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MAILRAFT_IMAP_PASSWORD", PASSWORD)
+    monkeypatch.setattr(bulk, "UNAVAILABLE_ACCOUNTS_MAX", 1)
+    monkeypatch.setattr(ImapSource, "_connect", connect)
+    words = ("mail", "import", "--all", "imap://%u@127.0.0.1")
+    failed = store.run_json(*words, status=ExitCode.UNAVAILABLE)["failed"]
+    assert (failed[0]["error"], failed[-1]["error"][:9]) == ("cannot connect", "not tried")
+
+
 def test_a_url_template_encodes_the_account() -> None:
     """An encoded character of the URL is not a variable."""
     template = LocationTemplate("imaps://%u%2Aadmin@host")
@@ -340,6 +393,37 @@ def test_mail_arrives_after_every_interruption_of_a_domain_rename(
         assert_delivery(domain, "old.test")
     assert attempt > 3
     assert_renamed(domain)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["bob@old.test", "bob"])
+def test_the_catch_all_survives_the_deletion_of_an_unfinished_copy(
+    store: Store, monkeypatch: pytest.MonkeyPatch, target: str
+) -> None:
+    """The documented recovery from an interruption loses no alias."""
+    store.add("bob@old.test", INBOX=["one"])
+    store.client.set_alias("@old.test", [target])
+
+    async def fail(*_: Any, **__: Any) -> None:
+        raise errors.UnavailableError("interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(AsyncClient, "append", fail)
+        result = store.run(*RENAME, "--yes", status=ExitCode.UNAVAILABLE)
+    assert "bob@new.test may have received mail" in result.stderr
+    store.run("account", "delete", "bob@new.test", "--yes")
+    store.run(*RENAME, "--yes")
+    addresses = ("nobody@old.test", "nobody@new.test")
+    assert store.resolve(*addresses) == {each: {"bob@new.test"} for each in addresses}
+
+
+def test_domain_rename_does_not_merge_two_spellings_of_an_alias(store: Store) -> None:
+    """One alias would replace the other."""
+    store.client.set_alias("team@old.test", ["ann@other.test"])
+    store.client.set_alias("team@OLD.test", ["bob@other.test"])
+    before = store.list_aliases()
+    assert "both become" in store.run(*RENAME, "--yes", status=ExitCode.FAILED).stderr
+    assert store.list_aliases() == before
 
 
 def test_domain_rename_does_not_revive_a_target_of_a_deleted_account(store: Store) -> None:
