@@ -207,6 +207,8 @@ async def rename(
     Example: mailraft account rename alice alice.miller
     """
     count = (await session.client.get_account(account)).usage.messages
+    if dry_run:
+        await check_new_account(session.client, new)
     operator = await renaming.choose_password_client(session, account)
     aliases = await references.load(session, domains or ())
     changes: Sequence[AliasChange] = await aliases.plan_rename(account, new)

@@ -143,6 +143,7 @@ def test_errors_are_predicted() -> None:
     for line in (
         "account create alice",
         "account create info",
+        "account rename alice info --yes",
         f"account create {'a' * 256}",
         "account password nobody --password-stdin",
         "account password alice --delete",
