@@ -13,7 +13,7 @@ import dataclasses
 import json
 import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -107,15 +107,19 @@ async def check(pool: NodePool, node: int) -> Verdict:
 
 
 async def wait_for_permission(
-    cluster_map: cluster_pb2.ClusterMap, node: int, credentials: AnyCredentials, timeout_s: float
+    load_map: Callable[[], cluster_pb2.ClusterMap],
+    node: int,
+    credentials: AnyCredentials,
+    timeout_s: float,
 ) -> Verdict:
     """Check in each of the host's slots until the node may be stopped or the timeout has passed."""
     deadline = time.time() + timeout_s
     while True:
-        start, end = find_slot(cluster_map, node, time.time())
+        start, end = find_slot(load_map(), node, time.time())
         await asyncio.sleep(start - time.time())
-        # New channels avoid the reconnection backoff of those to a node that was down.
-        async with NodePool(cluster_map, credentials) as pool:
+        # The map is loaded again because replicas may have moved. New channels avoid the
+        # reconnection backoff of those to a node that was down.
+        async with NodePool(load_map(), credentials) as pool:
             verdict = await check(pool, node)
         if not verdict.obstacle or time.time() >= deadline:
             return dataclasses.replace(verdict, valid_until=end)
@@ -172,12 +176,14 @@ def main(config: str, timeout_s: str) -> None:
     try:
         loaded = settings.load(settings.NodeSettings, Path(config))
         credentials = compose.load_credentials(loaded)
-        cluster_map = ClusterMaps.open(loaded.map_file, loaded.node, loaded.data_dir).current()
+
+        def load_map() -> cluster_pb2.ClusterMap:
+            return ClusterMaps.open(loaded.map_file, loaded.node, loaded.data_dir).current()
+
+        waiting = wait_for_permission(load_map, loaded.node, credentials, float(timeout_s))
+        verdict = asyncio.run(waiting)
     except ClusterError as error:
         sys.exit(error.message)
-    verdict = asyncio.run(
-        wait_for_permission(cluster_map, loaded.node, credentials, float(timeout_s))
-    )
     sys.stdout.write(json.dumps(dataclasses.asdict(verdict)) + "\n")
 
 

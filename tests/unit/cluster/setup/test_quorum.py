@@ -73,6 +73,20 @@ def test_the_slots_of_different_hosts_are_apart() -> None:
             assert min(first, second) <= start < end <= next_start - quorum.GUARD_S
 
 
+async def test_each_check_uses_the_current_map(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica that moves away during the wait does not block the restart forever."""
+    current = _make_map(1, 2, 3)
+
+    async def check(pool: NodePool, _node: int) -> quorum.Verdict:
+        nonlocal current
+        current = _make_map(1, 2, 3, 4)
+        return quorum.Verdict("" if len(pool.map.nodes) == 4 else "n3 does not respond")
+
+    monkeypatch.setattr(quorum, "check", check)
+    monkeypatch.setattr(quorum, "SLOT_S", 0.01)
+    assert not (await quorum.wait_for_permission(lambda: current, 1, Insecure(), 20)).obstacle
+
+
 def test_the_verdict_is_printed_for_the_installer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
