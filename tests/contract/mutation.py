@@ -18,8 +18,6 @@ import pytest
 from tests.support.mutated import mutated
 
 TEST_DIRECTORY = Path(__file__).parent
-# The mutants change only the state machine, so the tests do not need to run against a node.
-os.environ["MAILRAFT_CONTRACT_LEVELS"] = "machine"
 
 
 @dataclass(frozen=True)
@@ -363,6 +361,8 @@ def is_detected(mutant: Mutant) -> bool:
 
 def main() -> int:
     """Run all mutants and print a line for each. Return 1 if any mutant survives."""
+    # The mutants change only the state machine, so the tests do not need to run against a node.
+    os.environ["MAILRAFT_CONTRACT_LEVELS"] = "machine"
     survivors = 0
     if fails(*dict.fromkeys(mutant.test for mutant in MUTANTS)):
         print("the tests fail without any mutant, so mutation testing would be meaningless")
