@@ -56,7 +56,7 @@ def _check_mail_certificates(settings: GatewaySettings, is_local: bool) -> Itera
         all_names += names
         detail = f" for {', '.join(names) or 'no host name'}"
         yield _check_expiry(path, expiry_s, MAIL_WARNING_DAYS, MAIL_RENEWAL_HINT, detail)
-        # The clients of a local cluster are told to trust its own CA.
+        # The clients of a local cluster are configured to trust its own CA.
         if not is_local and expiry_s > time.time() and (reason := _verify_chain(certificate)):
             yield Finding.warning(
                 path.name,
