@@ -411,16 +411,16 @@ class Raft(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     def tick(self) -> None:
         """Run one pysyncobj tick, which may campaign, commit, step down or release entries."""
-        self._commit_before_tick = self.commit_index
+        self._commit_before_tick, self._led_before_tick = self.commit_index, self.role == LEADER
         self.doTick(0.0)
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         """Correct the commit index between pysyncobj's commit rule and its apply loop.
 
         pysyncobj counts the leader's own log before it is durable. This method recomputes the
-        commit index from durable copies only.
+        commit index from durable copies only, even if the leader has stepped down in this tick.
         """
-        if self.role == LEADER:
+        if self.role == LEADER or self._led_before_tick:
             index = self.quorum_index()
             if index > self._commit_before_tick and self.journal.term(index) == self.term:
                 # Only an entry of the current term is committed directly (Raft section 5.4.2).

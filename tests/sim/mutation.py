@@ -55,7 +55,7 @@ class Mutant:
 COMMIT_BEFORE_OWN_FLUSH = Mutant(
     "commit before own flush",
     """raft
-    - if self.role == LEADER:
+    - if self.role == LEADER or self._led_before_tick:
     + if False:""",
 )
 MUTANTS = (

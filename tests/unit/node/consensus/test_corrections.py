@@ -7,6 +7,7 @@ upgrade, the defect was fixed upstream and its correction can be removed.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 
 import pytest
@@ -198,3 +199,19 @@ def test_pysyncobj_membership_commands_are_unavailable(name: str) -> None:
     """The membership commands of pysyncobj are pickles, so mailraft cannot create them."""
     with pytest.raises(Exception, match=r"disabled|which mailraft disables"):
         getattr(BareRaft(3), name)(RaftNode(4))
+
+
+@pytest.mark.parametrize("is_corrected", [False, True])
+def test_a_leader_that_steps_down_counts_its_unflushed_copy(is_corrected: bool) -> None:
+    """Pysyncobj commits and steps down in one tick, so the correction must cover a follower too."""
+    raft = BareRaft(3)
+    raft.become_leader()
+    if is_corrected:
+        raft._SyncObj__applyLogEntries = partial(Raft._SyncObj__applyLogEntries, raft)
+    index = raft.journal.last_index
+    assert raft.journal.durable_index < index
+    raft.match_index[RaftNode(2)] = index
+    environment.enter(100.0, Random(1))
+    raft.tick()
+    assert raft.role == FOLLOWER
+    assert (raft.commit_index < index) == is_corrected
