@@ -13,7 +13,9 @@ from mailraft.cluster.backup.stores.encrypted import (
     find_sample_file,
     is_encrypted_file,
 )
+from mailraft.cluster.backup.stores.key_file import load_keys
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.dry_run import check_writable
 from mailraft.wire.aws_config import AwsConfigError, load_aws_config
 from mailraft.wire.object_storage import BucketError, S3Bucket, parse_url
 
@@ -23,20 +25,41 @@ def open_backup_store(location: str, key_file: Path | None, *, create: bool = Fa
 
     Raises NoStoreError, BackupKeyError, SettingsError or StoreUnavailableError.
     """
-    store = _open_location(location, create=create)
+    store = _check_encryption(_open_location(location, create=create), key_file, is_writer=create)
+    if create and isinstance(store, EncryptedStore) and not store.has(ENCRYPTION_MARKER):
+        # Taking the lock writes the marker, before anything else is written.
+        with store.lock():
+            pass
+    return store
+
+
+def open_for_dry_run(location: str, key_file: Path | None) -> BackupStore | None:
+    """Open a store with the checks that precede a backup, but write nothing.
+
+    Returns None for a directory that the backup would create. The permission to write to a bucket
+    is not checked, because that requires a write. Raises OSError if a directory is not writable,
+    and the errors of `open_backup_store`.
+    """
+    if not is_url(location):
+        check_writable(Path(location), create=True)
+        if not Path(location).is_dir():
+            if key_file is not None:
+                load_keys(key_file)
+            return None
+    return _check_encryption(_open_location(location, create=False), key_file, is_writer=True)
+
+
+def _check_encryption(store: BackupStore, key_file: Path | None, *, is_writer: bool) -> BackupStore:
+    """Return the store, with encryption if there is a key file. Raises BackupKeyError."""
     has_marker = store.has(ENCRYPTION_MARKER)
     if key_file is not None:
         encrypted = EncryptedStore(store, key_file)
         # A restore must not depend on the marker, and may need only an older key.
-        if create or not has_marker:
+        if is_writer or not has_marker:
             encrypted.check_keys()
-        if create and not has_marker:
-            # Taking the lock writes the marker, before anything else is written.
-            with encrypted.lock():
-                pass
         return encrypted
     # A reader notices encryption in the first file that it reads, but a writer may read none.
-    sample = find_sample_file(store) if create and not has_marker else None
+    sample = find_sample_file(store) if is_writer and not has_marker else None
     if has_marker or (sample is not None and is_encrypted_file(store, sample)):
         raise BackupKeyError.for_missing_key("the backup store")
     return store

@@ -136,6 +136,7 @@ async def stream(
     ] = 0.0,
     rate: RateOption = 0,
     key_file: KeyFileOption = None,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Continuously archive the Raft log of every shard.
 
@@ -149,6 +150,10 @@ async def stream(
     from mailraft.cluster.backup.stores.opening import open_backup_store
     from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 
+    if dry_run:
+        cluster_id = (await session.operator.map()).cluster_id
+        await asyncio.to_thread(_print_stream_plan, session, cluster_id, store, key_file, keep)
+        return
     backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
     fetch_map = session.operator.map
     async with BackupNodeClient(
@@ -314,12 +319,10 @@ def _find_parent_id(location: str, key_file: Path | None, cluster_id: str) -> st
     """Return the ID of the backup that the next one would build on, without writing anything."""
     from mailraft.cluster.backup.create import find_parent
     from mailraft.cluster.backup.format.manifest import list_backups
-    from mailraft.cluster.backup.stores.opening import is_url, open_backup_store
+    from mailraft.cluster.backup.stores.opening import open_for_dry_run
 
-    if not is_url(location) and not Path(location).is_dir():
-        return ""
-    store = open_backup_store(location, key_file)
-    parent = find_parent(store, list_backups(store, cluster_id))
+    store = open_for_dry_run(location, key_file)
+    parent = find_parent(store, list_backups(store, cluster_id)) if store is not None else None
     return parent.id if parent is not None else ""
 
 
@@ -340,6 +343,25 @@ async def _take_backup(
             bytes_per_s=rate << 20,
             on_progress=bar.advance,
         )
+
+
+def _print_stream_plan(
+    session: CommandSession, cluster_id: str, location: str, key_file: Path | None, keep: int
+) -> None:
+    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.stores.opening import open_for_dry_run
+
+    store = open_for_dry_run(location, key_file)
+    manifests = list_backups(store, cluster_id) if store is not None else []
+    ids = [each.id for each in manifests]
+    # Pruning follows a new backup, which counts as one of those that are kept.
+    pruned = ids[: max(0, len(ids) + 1 - keep)] if keep else []
+    start = f"continue after backup {ids[-1]}" if ids else "take a base backup"
+    line = f"{start}, and archive the log in {location}"
+    if pruned:
+        line += f"; the next base backup prunes {', '.join(pruned)}"
+    document = {"newest_backup": ids[-1] if ids else "", "pruned": pruned, "dry_run": True}
+    session.print_result(line, document, dry=True)
 
 
 def _print_archive_progress(session: CommandSession, report: ArchiveProgress) -> None:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 
 from mailraft.cluster.cli.mail import bulk, import_report
 from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
-from mailraft.cluster.cli.output import Output, emit, print_text
+from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError, FileError, SettingsError
 from mailraft.cluster.migrate.imports.report import ImportReport
+from mailraft.cluster.migrate.sources.imap_login import obtain_secret
 from mailraft.cluster.migrate.sources.template import LocationTemplate
 
 # Each import has several writes in flight, and buffers their messages.
@@ -34,11 +36,10 @@ async def import_accounts(
     state_template, sieve_template = (
         LocationTemplate(str(e)) if e else None for e in (state, sieve)
     )
-    if template.is_url and not (options.password_file or options.token_file):
-        raise SettingsError(
-            "an import of many accounts over IMAP needs --password-file or --token-file",
-            "log in as a master user, as in imaps://%u*admin@host",
-        )
+    if template.is_url and not options.password:
+        # A prompt or a pipe yields the password only once. A token is read for every login.
+        secret = obtain_secret("the master user", options.password_file, options.token_file)
+        options = replace(options, password=secret) if isinstance(secret, str) else options
     run = bulk.BulkRun(session)
     # Accounts outside the pattern count too, because they may own one of the paths.
     accounts = await bulk.list_matching_accounts(session, "*")
@@ -67,6 +68,8 @@ async def import_accounts(
             raise ClusterError(f"{len(report.skipped)} messages or files were skipped")
 
     await run.run("imported", sorted(sources), import_one, CONCURRENT_IMPORTS)
+    if options.dry_run:
+        print_dry_run_notice(session.output)
     _print_reports(session, run, dict(sorted(reports.items())), without_source)
     run.exit_if_failed()
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, QuorumError, RefusedError
 from .manifest import Service
-from .paths import UNIT_DIRECTORY, USER
+from .paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY, USER
 
 QUORUM_MODULE = "mailraft.cluster.setup.quorum"
 _POLL_S = 0.5
@@ -73,11 +73,19 @@ class ServicePlan:
         ]
 
     def check_settings(self) -> None:
-        """Run `mailraft config check` of the new program for each service that will start."""
+        """Run `mailraft config check` of the new program for each service that will start.
+
+        All services are checked if a certificate has changed, because they load it while they run.
+        """
         if self._run.options.dry_run:
             return
+        paths = {TLS_CERTIFICATE, TLS_KEY, *(each.path for each in self._run.manifest.files)}
+        certificates = compute_fingerprint(
+            self._read(each) for each in sorted(paths) if each.endswith((".pem", ".key"))
+        )
+        checks_all = certificates != self._run.state.checked_certificates
         for service in self._services:
-            if service.config and self._find_reason_to_start(service):
+            if service.config and (checks_all or self._find_reason_to_start(service)):
                 result = self._host.try_run(
                     *(f"{self._directory}/bin/mailraft", "config", "check", service.config),
                     user=USER,
@@ -88,6 +96,7 @@ class ServicePlan:
                         f"{service.config} is not valid: {result.stderr.strip()}",
                         "the previous files were restored, and no service was restarted",
                     )
+        self._run.state.checked_certificates = certificates
 
     def apply(self) -> None:
         """Start or restart the services one at a time, and stop at the first that fails."""
@@ -150,7 +159,8 @@ class ServicePlan:
     def _wait_for_quorum(self, service: Service) -> None:
         """Return when the node may be stopped at once. Raises QuorumError after the timeout."""
         deadline = self._host.now() + self._run.options.timeout_s
-        while True:
+        obstacle = ""
+        while not obstacle:
             remaining_s = max(0.0, deadline - self._host.now())
             result = self._host.try_run(
                 *(f"{self._directory}/bin/python", "-I", "-m", QUORUM_MODULE),
@@ -160,19 +170,15 @@ class ServicePlan:
                 deadline_s=remaining_s + 3600,  # The host's time slot may come after the timeout.
             )
             if result.returncode:
-                obstacle = result.stderr.strip()[-500:]
-                break
+                raise InstallError(f"the quorum check failed: {result.stderr.strip()[-500:]}")
             verdict = json.loads(result.stdout)
-            if verdict["obstacle"]:
-                obstacle = verdict["obstacle"]
-                break
-            if self._host.now() < verdict["valid_until"]:
+            obstacle = verdict["obstacle"]
+            if not obstacle and self._host.now() < verdict["valid_until"]:
                 if verdict["warning"]:
                     self._run.note(verdict["warning"])
                 return
-            if self._host.now() >= deadline:
+            if not obstacle and self._host.now() >= deadline:
                 obstacle = "this host is too slow to act within its time slot"
-                break
         raise QuorumError(
             f"{service.unit} was not restarted: {obstacle}",
             "run this command again when `mailraft cluster status` reports OK, or accept an "

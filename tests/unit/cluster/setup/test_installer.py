@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import itertools
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,11 +12,13 @@ from typing import Any
 
 import pytest
 
+from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.setup import installer
 from mailraft.cluster.setup.installer.archive import Bundle
 from mailraft.cluster.setup.installer.errors import InstallError, QuorumError, RefusedError
 from mailraft.cluster.setup.installer.files import CERTBOT_HOOK
-from mailraft.cluster.setup.installer.paths import TLS_KEY
+from mailraft.cluster.setup.installer.paths import MAP_FILE, TLS_CERTIFICATE, TLS_KEY
+from mailraft.v1 import cluster_pb2
 from simulated_host import (
     FILES,
     GATEWAY,
@@ -168,6 +171,32 @@ def test_a_node_never_leaves_its_data_behind(host: SimulatedHost, tmp_path: Path
     assert host.restarts == [NODE.unit]
 
 
+def test_an_empty_host_does_not_form_a_second_cluster(tmp_path: Path) -> None:
+    """A map from before the replicas moved to the other hosts is accepted only with the data."""
+    nodes = [
+        cluster_pb2.Node(
+            id=number,
+            name=f"n{number}",
+            address=f"10.0.0.{number}:7400",
+            state=cluster_pb2.NODE_STATE_ACTIVE,
+            weight_milli=1000,
+        )
+        for number in (1, 2, 3)
+    ]
+
+    def install_map(host: SimulatedHost, cluster_map: cluster_pb2.ClusterMap) -> None:
+        install(host, _bundle(tmp_path, {MAP_FILE: mapfile.format_map(cluster_map)}))
+
+    for count in (1, 2, 3):
+        install_map(SimulatedHost(tmp_path / str(count)), mapfile.make(nodes[:count], 2))
+    grown, host = mapfile.make(nodes[:1], 2), SimulatedHost(tmp_path / "host")
+    grown.nodes.extend(nodes[1:])
+    with pytest.raises(RefusedError, match="this host has no data"):
+        install_map(host, grown)
+    host.write("/var/lib/mailraft/node-1/map.json", b"", 0o600)
+    install_map(host, grown)
+
+
 def test_local_edits_are_kept_and_merged(host: SimulatedHost, tmp_path: Path) -> None:
     """An edit survives the same bundle and later ones, and the report mentions it."""
     edited = FILES[GATEWAY_CONFIG] + "[ldap]\n"
@@ -181,20 +210,30 @@ def test_local_edits_are_kept_and_merged(host: SimulatedHost, tmp_path: Path) ->
         assert host.running[GATEWAY.unit][1] == edited.replace("'a'", server).encode()
 
 
-@pytest.mark.parametrize("path", [NODE_CONFIG, KEY])
+@pytest.mark.parametrize("path", [NODE_CONFIG, KEY, "/etc/mailraft/ldap.secret"])
 def test_a_conflict_needs_a_decision(host: SimulatedHost, tmp_path: Path, path: str) -> None:
-    """A conflict changes nothing and shows no key. Replacing the file saves a copy."""
+    """A conflict changes nothing and shows no secret. Replacing the file saves a copy."""
     host.path(path).write_text("mine\n")
     bundle, before = _bundle(tmp_path, {path: "theirs\n"}, **UPGRADE), host.list_files()
     with pytest.raises(RefusedError, match=f"{path} has local edits that conflict") as raised:
         install(host, bundle)
-    assert ("theirs" in raised.value.message) == (path != KEY)
+    assert ("theirs" in raised.value.message) == (path == NODE_CONFIG)
     assert host.list_files() == before
 
     install(host, bundle, on_conflict="replace")
     assert host.read(path) == b"theirs\n"
     copies = [text for name, text in host.list_files().items() if "/replaced/" in name]
     assert copies == [b"mine\n"]
+
+
+def test_only_a_link_to_a_regular_file_is_followed(host: SimulatedHost) -> None:
+    """Writing through a link keeps the link, but never replaces a special file behind it."""
+    host.path("/regular").touch()
+    os.mkfifo(host.path("/special"))
+    for name in ("regular", "special"):
+        host.link(f"/{name}-link", name)
+        host.write(f"/{name}-link", b"new", 0o600)
+    assert (host.read("/regular"), host.path("/special").is_fifo()) == (b"new", True)
 
 
 def test_a_kept_conflict_does_not_return(host: SimulatedHost, tmp_path: Path) -> None:
@@ -236,11 +275,45 @@ def test_the_tls_certificate_is_copied(host: SimulatedHost, tmp_path: Path) -> N
     assert key in host.path(CERTBOT_HOOK).read_text()
 
 
+def test_a_locally_renewed_tls_certificate_is_kept(host: SimulatedHost, tmp_path: Path) -> None:
+    """Unchanged sources do not replace a renewed copy, unless one of its files is deleted."""
+    bundle = _bundle(tmp_path, tls_certificate="/a.pem", tls_key="/a.key")
+    for path in ("/a.pem", "/a.key"):
+        host.write(path, b"old", 0o600)
+    install(host, bundle)
+    host.write(TLS_CERTIFICATE, b"renewed", 0o640)
+    assert "local edits" in install(host, bundle).notes[0]
+    assert host.read(TLS_CERTIFICATE) == b"renewed"
+    host.path(TLS_KEY).unlink()
+    install(host, bundle)
+    assert (host.read(TLS_CERTIFICATE), host.read(TLS_KEY)) == (b"old", b"old")
+
+
+def test_an_unusable_certificate_is_rolled_back(host: SimulatedHost, tmp_path: Path) -> None:
+    """Certificates are checked although they cause no restart, also after an interrupted run."""
+    with pytest.raises(RefusedError, match="is not valid"):
+        install(host, _bundle(tmp_path, {KEY: "invalid\n"}))
+    assert host.path(KEY).read_text() == FILES[KEY]
+
+    host.write("/a.pem", b"certificate", 0o600)
+    host.write("/a.key", b"invalid", 0o600)
+    bundle = _bundle(tmp_path, tls_certificate="/a.pem", tls_key="/a.key")
+    with pytest.raises(RefusedError, match="is not valid"):
+        install(host, bundle)
+    assert host.read(TLS_KEY) is None
+
+    host.write(TLS_CERTIFICATE, b"certificate", 0o600)
+    host.write(TLS_KEY, b"invalid", 0o600)
+    with pytest.raises(RefusedError, match="is not valid"):
+        install(host, bundle)
+
+
 def test_storage_only_leaves_the_mail_ports_alone(tmp_path: Path) -> None:
-    """With --storage-only, neither a gateway nor Postfix is started."""
+    """With --storage-only, no gateway or Postfix is started, and fail2ban gets no jail."""
     host = SimulatedHost(tmp_path / "host")
     install(host, make_bundle(tmp_path), storage_only=True)
     assert (list(host.running), "postfix" in host.packages) == ([NODE.unit], False)
+    assert not host.path("/etc/fail2ban").exists()
 
 
 @needs_postconf
