@@ -27,6 +27,9 @@ from mailraft.v1 import cluster_pb2, job_pb2
 # Equal to node.consensus.membership.PROMOTION_LAG_ENTRIES: a leader does not promote a learner that
 # lags by more.
 CAUGHT_UP_ENTRIES = 64
+# Even a healthy follower's applied index lags, because it applies entries in batches and its report
+# may be older than the leader's.
+UNAPPLIED_ENTRIES_MAX = 1024
 _STEPS = 4
 
 
@@ -133,7 +136,10 @@ def _remove_voter(
             record, 2, "waiting for a majority of the remaining voters to catch up"
         )
     if old == leader.replica_id:
-        transfer_target = max(caught_up, key=lambda each: _get_match_index(leader, each))
+        ready = [each for each in caught_up if is_ready_to_lead(observed, leader, each)]
+        if not ready:
+            return _report_progress(record, 2, "waiting for another replica to apply its log")
+        transfer_target = max(ready, key=lambda each: _get_match_index(leader, each))
         return TransferLeaderAction(get_node_number(old), leader.group, transfer_target)
     return build_change(leader, remaining, learners)
 
@@ -212,6 +218,18 @@ def is_caught_up(
         and _get_match_index(leader, replica) > 0
         and _compute_lag(leader, replica) <= CAUGHT_UP_ENTRIES
     )
+
+
+def is_ready_to_lead(
+    observed: ClusterObservation, leader: control_pb2.ReplicaReport, replica: ReplicaId
+) -> bool:
+    """Return whether a replica is caught up and has also applied most of its log.
+
+    A new leader completes no write until it has applied all earlier entries, and a replica that was
+    just copied may have stored many more entries than it has applied.
+    """
+    unapplied = leader.applied_index - _get_report(observed, leader.group, replica).applied_index
+    return is_caught_up(observed, leader, replica) and unapplied <= UNAPPLIED_ENTRIES_MAX
 
 
 def _get_report(

@@ -187,7 +187,7 @@ def _choose_shard_leaders(
 def _list_transfer_candidates(
     observed: ClusterObservation, leader: control_pb2.ReplicaReport
 ) -> list[int]:
-    """Return the nodes of the other full voters that are caught up and are not being moved."""
+    """Return the nodes of the other full voters that are ready to lead and are not moving."""
     departing = {each.old_replica_id for each in observed.move_jobs}
     return [
         get_node_number(each.replica_id)
@@ -195,5 +195,5 @@ def _list_transfer_candidates(
         if each.replica_id in leader.configuration.voters
         and not is_witness(each.replica_id)
         and each.replica_id not in departing
-        and moves.is_caught_up(observed, leader, each.replica_id)
+        and moves.is_ready_to_lead(observed, leader, each.replica_id)
     ]

@@ -6,13 +6,15 @@ from collections.abc import Callable
 
 import pytest
 
+from mailraft.cluster.control.moves import UNAPPLIED_ENTRIES_MAX, plan_next_step
 from mailraft.cluster.control.observed import (
     FLUSH_SLOW_MS,
+    AdvanceJobAction,
     ClusterObservation,
     TransferLeaderAction,
 )
 from mailraft.cluster.control.plan import plan
-from mailraft.internal.v1 import control_pb2
+from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.peers.clocks import SKEW_MS_MAX
 from observed_cluster import make_observation
 
@@ -80,3 +82,37 @@ def test_an_unhealthy_node_receives_no_leadership(
 def test_leaders_stay_if_all_nodes_are_slow() -> None:
     """No leadership moves if every node is slow, because a slow leader is better than none."""
     assert _plan_transfers(_build_observation(_slow_disk, 1, 2, 3)) == []
+
+
+def _build_backlog(unapplied: dict[int, int]) -> ClusterObservation:
+    """Return an observation in which all logs match, but some nodes have unapplied entries."""
+    observed = _build_observation(_slow_disk)
+    for node, report in observed.reports.items():
+        for replica in report.replicas:
+            replica.last_index = 100_000
+            replica.applied_index = replica.last_index - unapplied.get(node, 0)
+            for progress in replica.progress:
+                progress.match_index = replica.last_index
+    return observed
+
+
+def test_a_replica_with_many_unapplied_entries_receives_no_leadership() -> None:
+    """Writes would stall until the new leader had applied its backlog."""
+    observed = _build_backlog({2: UNAPPLIED_ENTRIES_MAX + 1, 3: UNAPPLIED_ENTRIES_MAX})
+    assert {each.to >> 32 for each in _plan_transfers(observed)} == {3}
+
+
+def test_a_move_transfers_leadership_only_to_a_replica_that_has_applied_its_log() -> None:
+    """A leader that is being removed keeps leading until another replica can take over."""
+    backlog = UNAPPLIED_ENTRIES_MAX + 1
+    observed = _build_backlog({2: backlog})
+    leader = observed.find_leader(1)
+    assert leader is not None
+    record = meta_pb2.MetaJobRecord(old_replica_id=leader.replica_id)
+    record.job.spec.move.shard = leader.group
+    transfer = plan_next_step(observed, record)
+    assert isinstance(transfer, TransferLeaderAction)
+    assert transfer.to >> 32 == 3
+    waiting = plan_next_step(_build_backlog({2: backlog, 3: backlog}), record)
+    assert isinstance(waiting, AdvanceJobAction)
+    assert waiting.job.activity == "waiting for another replica to apply its log"
