@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from mailraft.cluster.backup.concurrency import read_ahead
@@ -68,15 +68,24 @@ class EncryptedStore:
             # A running `backup stream` adopts a rotated key with its next base backup.
             self._keys = load_keys(self._key_file)
             self.check_keys()
-            if not self.has(ENCRYPTION_MARKER) or not self.has_current_key(ENCRYPTION_MARKER):
-                self.put(ENCRYPTION_MARKER, _MARKER_CONTENT)
             yield
+
+    def update_marker(self) -> None:
+        """Write the marker with the current key, so that a writer without that key is refused.
+
+        The caller must hold the lock.
+        """
+        if not self.has(ENCRYPTION_MARKER) or not self.has_current_key(ENCRYPTION_MARKER):
+            self.put(ENCRYPTION_MARKER, _MARKER_CONTENT)
 
     def confirm_lock(self) -> None:
         self._store.confirm_lock()
 
-    def reserve(self, reservation: BackupReservation) -> AbstractContextManager[None]:
-        return self._store.reserve(reservation)
+    @contextmanager
+    def reserve(self, reservation: BackupReservation) -> Iterator[None]:
+        self.update_marker()
+        with self._store.reserve(reservation):
+            yield
 
     def collect_reservations(self, *, dry_run: bool = False) -> Sequence[BackupReservation]:
         return self._store.collect_reservations(dry_run=dry_run)
@@ -116,7 +125,7 @@ class EncryptedStore:
                     "retire the key when that backup is complete, or is seven days old",
                 )
             # Manifests and segments sort last, and are the more helpful files to name.
-            names = [name for name, _ in self.list("")][::-1]
+            names = [name for name, _ in self.list("") if name != ENCRYPTION_MARKER][::-1]
             with closing(read_ahead(self, self._read_key_id, names)) as key_ids:
                 for name, used in zip(names, key_ids, strict=True):
                     if used == key_id:
@@ -126,6 +135,7 @@ class EncryptedStore:
                         )
             self.confirm_lock()
             if not dry_run:
+                self.update_marker()
                 remove_key(self._key_file, key_id)
 
     def _read_key_id(self, name: str) -> str:

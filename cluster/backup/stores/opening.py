@@ -27,9 +27,8 @@ def open_backup_store(location: str, key_file: Path | None, *, create: bool = Fa
     """
     store = _check_encryption(_open_location(location, create=create), key_file, is_writer=create)
     if create and isinstance(store, EncryptedStore) and not store.has(ENCRYPTION_MARKER):
-        # Taking the lock writes the marker, before anything else is written.
         with store.lock():
-            pass
+            store.update_marker()
     return store
 
 

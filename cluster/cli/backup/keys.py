@@ -10,6 +10,7 @@ import typer
 from mailraft.cluster.cli.backup.options import RequiredKeyFileOption, StoreOption
 from mailraft.cluster.cli.output import Output, OutputOption, emit, print_result, report_errors
 from mailraft.cluster.cli.session import DryRunOption
+from mailraft.cluster.ops.dry_run import check_writable
 
 app = typer.Typer(rich_markup_mode=None)
 
@@ -30,6 +31,7 @@ def create_key(
 
     with report_errors(output):
         check_absent(key_file)
+        check_writable(key_file.parent)
         key_id = "" if dry_run else create_key_file(key_file).current.id
     _print_new_key(output, key_file, key_id)
 
@@ -65,6 +67,7 @@ def rotate_key(
 
     with report_errors(output):
         load_keys(key_file)
+        check_writable(key_file.resolve().parent)
         key_id = "" if dry_run else add_key(key_file).current.id
     _print_new_key(output, key_file, key_id)
 

@@ -11,6 +11,8 @@ import gen_docs
 from cli_runner import run_line
 from local_up import invoke, invoke_json, log_in, run_up
 from mailraft.client import Client, Consistency
+from mailraft.cluster.backup.stores.key_file import add_key, create_key_file
+from mailraft.cluster.backup.stores.opening import open_backup_store
 
 # The arguments with which each command would change something.
 ARGUMENTS = {
@@ -54,6 +56,7 @@ ARGUMENTS = {
     "node undrain": "n3",
     "node decommission": "n3",
     "node remove": "n3 --force",
+    "node promote": "n3",
     "shard move": "s1 --from n1",
     "shard transfer-leader": "s1",
     "rebalance start": "",
@@ -66,6 +69,9 @@ ARGUMENTS = {
     "backup create": "--store new-store",
     "backup stream": "--store store --keep 1",
     "backup prune": "--store store --keep 1",
+    "backup create-key": "--key-file new-key",
+    "backup rotate-key": "--key-file key",
+    "backup retire-key": "{old_key} --store encrypted --key-file key",
     "restore account": "alice --store store --into carol",
     "restore cluster": "--store store",
     "unsafe recover": "",
@@ -81,7 +87,7 @@ ARGUMENTS = {
 # These commands are not possible on an idle cluster of three nodes, and their dry runs say so.
 REJECTED = {
     *("queue delete", "node decommission", "node remove", "shard move", "job cancel"),
-    "restore cluster",
+    *("restore cluster", "node promote"),
 }
 
 
@@ -117,6 +123,14 @@ def _populate() -> None:
         invoke(line, stdin="secret\n")
 
 
+def _create_rotated_store() -> str:
+    """Create an empty encrypted store, rotate its key, and return the ID of the old key."""
+    old_key = create_key_file(Path("key")).current.id
+    open_backup_store("encrypted", Path("key"), create=True)
+    add_key(Path("key"))
+    return old_key
+
+
 def _read_cluster(client: Client) -> list[Any]:
     state: list[Any] = [sorted(map(str, client.list_aliases()))]
     accounts = client.list_accounts(consistency=Consistency.LINEARIZABLE)
@@ -149,13 +163,16 @@ def test_dry_runs_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     failures = {}
     with run_up(tmp_path, nodes=3) as addresses:
         _populate()
+        old_key = _create_rotated_store()
         with (
             Client(addresses["router"], certs=addresses["certs"], name="admin") as client,
             log_in(addresses["imap"], "alice", "secret") as imap,
         ):
             before = _read_cluster(client), _read_files(tmp_path)
             for name, arguments in ARGUMENTS.items():
-                result = run_line(f"{name} {arguments} --dry-run", "other\n")
+                result = run_line(
+                    f"{name} {arguments.format(old_key=old_key)} --dry-run", "other\n"
+                )
                 if result.exit_code:
                     failures[name] = result.output
                 assert (_read_cluster(client), _read_files(tmp_path)) == before, name

@@ -18,8 +18,8 @@ from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupStore, DirectoryStore
 from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
-from mailraft.cluster.backup.stores.key_file import create_key_file, load_keys
-from mailraft.cluster.backup.stores.opening import open_backup_store
+from mailraft.cluster.backup.stores.key_file import add_key, create_key_file, load_keys
+from mailraft.cluster.backup.stores.opening import open_backup_store, open_for_dry_run
 from mailraft.cluster.cli.backup.backup import app
 
 MESSAGES = [b"Subject: first\r\n\r\n", b"Subject: second\r\n\r\n"]
@@ -99,6 +99,8 @@ def test_a_missing_or_wrong_key_is_named(has_marker: bool) -> None:
             assert "DAMAGED" not in result.output
         with pytest.raises(BackupKeyError, match=cause):
             open_backup_store("store", key_file and Path(key_file), create=True)
+        with pytest.raises(BackupKeyError, match=cause):
+            open_for_dry_run("store", key_file and Path(key_file))
     assert read_files() == before
 
 
@@ -160,6 +162,29 @@ def test_a_key_is_rotated_and_retired(store: BackupStore, shard: BackedUpShard) 
     assert run(retire).exit_code == 0
     assert [each.id for each in load_keys(Path("key")).keys] == [new]
     assert restore_messages(open_backup_store("store", Path("key"))) == MESSAGES
+
+
+def test_dry_runs_do_not_write_the_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A dry run does not bind a store to a new key, which would lock out older key files."""
+    monkeypatch.chdir(tmp_path)
+    old = create_key_file(Path("key")).current.id
+    open_backup_store("store", Path("key"), create=True)
+    add_key(Path("key"))
+    before = read_files(), Path("key").read_bytes()
+    for command in (f"prune --keep 1 --of {CLUSTER}", f"retire-key {old}"):
+        assert run(f"{command} --store store --key-file key --dry-run").exit_code == 0
+        assert (read_files(), Path("key").read_bytes()) == before
+    assert run(f"retire-key {old} --store store --key-file key").exit_code == 0
+    assert open_backup_store("store", Path("key")).has_current_key(ENCRYPTION_MARKER)
+
+
+def test_a_backup_locks_out_an_outdated_key_file(store: BackupStore, shard: BackedUpShard) -> None:
+    """After a backup with a new key, a writer that has only the old key is refused."""
+    shutil.copy("key", "outdated")
+    add_key(Path("key"))
+    take_backup(shard, store)
+    with pytest.raises(BackupKeyError, match="which is not in outdated"):
+        open_backup_store("store", Path("outdated"), create=True)
 
 
 @pytest.mark.parametrize("location", ["s3://", "s3:/bucket", "gs://bucket", "S3://bucket"])

@@ -12,8 +12,10 @@ import pytest
 from typer.testing import Result
 
 from cli_runner import run_line
+from mailraft.cluster.backup.stores import opening
 from mailraft.cluster.cli.mail import import_account
 from mailraft.cluster.migrate.imports.state import ImportState
+from memory_bucket import MemoryBucket
 from served_node import serve_node
 
 pytestmark = pytest.mark.slow
@@ -132,6 +134,32 @@ def test_export(format_: str) -> None:
     assert [report[each] for each in ("exported", "changed", "removed")] == [1, 1, 1]
 
 
+@pytest.mark.parametrize("store", ["store", "s3://bucket/prefix"])
+def test_backups_to_an_encrypted_store(store: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The dry runs check the key as a backup does, and write nothing to a directory or a bucket."""
+    objects: dict[str, bytes] = {}
+    monkeypatch.setattr(opening, "load_aws_config", lambda _: None)
+    monkeypatch.setattr(opening, "S3Bucket", lambda *_: MemoryBucket(objects))
+    for name in ("key", "other"):
+        run(f"backup create-key --key-file {name}")
+
+    def predict(options: str) -> list[int]:
+        before = read_state(), dict(objects)
+        results = [
+            run(f"backup {command} --store {store} {options} --dry-run")
+            for command in ("create", "stream")
+        ]
+        assert (read_state(), objects) == before
+        assert all("BACKUP_KEY" in each.stderr for each in results if each.exit_code)
+        return [each.exit_code for each in results]
+
+    assert predict("--key-file key") == [0, 0]
+    assert predict("--key-file absent") == [2, 2]
+    opening.open_backup_store(store, Path("key"), create=True)
+    assert predict("--key-file key") == [0, 0]
+    assert predict("--key-file other") == predict("") == [2, 2]
+
+
 def test_errors_are_predicted() -> None:
     """A dry run fails with the status and the reason of the real command."""
     write_maildir(Path("box"))
@@ -165,6 +193,7 @@ def test_errors_are_predicted() -> None:
         "mail export alice box",
         "config map missing/map.json --node 1=127.0.0.1:1",
         "certs issue extra --dir missing",
+        "backup create-key --key-file missing/key",
     ):
         results = run(f"{line} --dry-run"), run(line)
         predicted, actual = (
