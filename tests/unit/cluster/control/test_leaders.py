@@ -98,8 +98,9 @@ def _build_backlog(unapplied: dict[int, int]) -> ClusterObservation:
 
 def test_a_replica_with_many_unapplied_entries_receives_no_leadership() -> None:
     """Writes would stall until the new leader had applied its backlog."""
-    observed = _build_backlog({2: UNAPPLIED_ENTRIES_MAX + 1, 3: UNAPPLIED_ENTRIES_MAX})
-    assert {each.to >> 32 for each in _plan_transfers(observed)} == {3}
+    for behind, ready in ((2, 3), (3, 2)):
+        observed = _build_backlog({behind: UNAPPLIED_ENTRIES_MAX + 1, ready: UNAPPLIED_ENTRIES_MAX})
+        assert {each.to >> 32 for each in _plan_transfers(observed)} == {ready}
 
 
 def test_a_move_transfers_leadership_only_to_a_replica_that_has_applied_its_log() -> None:
