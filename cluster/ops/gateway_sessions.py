@@ -62,7 +62,7 @@ async def query_gateways(
             statuses.setdefault(status.gateway.id, {})[relay] = status
     slots = asyncio.Semaphore(CONCURRENT_GATEWAYS_MAX)
 
-    async def ask(views: dict[Relay, pb.GatewayStatus]) -> GatewayReport:
+    async def query_gateway(views: dict[Relay, pb.GatewayStatus]) -> GatewayReport:
         relays = sorted(views, key=lambda relay: views[relay].disconnected_ms)
         freshest = views[relays[0]]
         report = GatewayReport(freshest.gateway)
@@ -75,7 +75,7 @@ async def query_gateways(
         return report
 
     running = [views for views in statuses.values() if not _has_stopped([*views.values()])]
-    reports = await asyncio.gather(*map(ask, running))
+    reports = await asyncio.gather(*map(query_gateway, running))
     return SessionSurvey(
         sorted(reports, key=lambda each: (each.gateway.host, each.gateway.pid)),
         all(each.uptime_ms < RELAY_WARM_UP_MS for each in listings.values()),

@@ -22,7 +22,7 @@ RESPONSE_MAX_BYTES: Final = 16 * 1024
 
 
 class HookAuthenticator(Authenticator):
-    """Posts each question as JSON to one URL, with a shared secret as the bearer token.
+    """Posts each request as JSON to one URL, with a shared secret as the bearer token.
 
     `tls` verifies an HTTPS server. If it is None, the system's certificate authorities are used.
     """
@@ -44,7 +44,7 @@ class HookAuthenticator(Authenticator):
 
     async def authenticate(self, request: AuthenticationRequest) -> Accepted | Refusal:
         """Ask the hook whether a password is correct."""
-        response = await self._ask(
+        response = await self._request(
             operation="authenticate",
             user=request.name,
             password=request.secret,
@@ -55,12 +55,12 @@ class HookAuthenticator(Authenticator):
 
     async def find_recipient(self, address: str) -> str | None:
         """Ask the hook which user has an address."""
-        verdict = _parse_verdict(await self._ask(operation="find_recipient", address=address))
+        verdict = _parse_verdict(await self._request(operation="find_recipient", address=address))
         return verdict.name if isinstance(verdict, Accepted) else None
 
     async def check(self) -> None:
         """Test that the hook is reachable and accepts the shared secret."""
-        await self._ask(operation="check")
+        await self._request(operation="check")
 
     async def close(self) -> None:
         """Close the connections to the hook."""
@@ -68,13 +68,13 @@ class HookAuthenticator(Authenticator):
             await self._session.close()
             self._session = None
 
-    async def _ask(self, **question: str) -> Mapping[str, Any]:
+    async def _request(self, **fields: str) -> Mapping[str, Any]:
         try:
             try:
-                body = await self._post(question)
+                body = await self._post(fields)
             except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError):
                 # The server may have closed an idle connection just as it was reused.
-                body = await self._post(question)
+                body = await self._post(fields)
         except TimeoutError:
             raise BackendUnavailableError(f"no response within {self.timeout_s:g} s") from None
         except aiohttp.ClientConnectorError as error:
@@ -90,7 +90,7 @@ class HookAuthenticator(Authenticator):
             raise BackendUnavailableError("the response is not a JSON object")
         return response
 
-    async def _post(self, question: Mapping[str, str]) -> bytes:
+    async def _post(self, fields: Mapping[str, str]) -> bytes:
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(ssl=self._tls or True),
@@ -101,7 +101,7 @@ class HookAuthenticator(Authenticator):
                 cookie_jar=aiohttp.DummyCookieJar(),
             )
         # A redirect would send the password to another server.
-        async with self._session.post(self._url, json=question, allow_redirects=False) as response:
+        async with self._session.post(self._url, json=fields, allow_redirects=False) as response:
             if response.status != HTTPStatus.OK:
                 raise BackendUnavailableError(
                     f"the response has the status {response.status} instead of 200; "

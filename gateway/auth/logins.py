@@ -220,7 +220,7 @@ class LoginManager:
         request = AuthenticationRequest(
             credentials.name, credentials.secret, progress.peer, progress.listener, account
         )
-        progress.backend, accepted = await self._ask_backends(request, credentials.kind, claimed)
+        progress.backend, accepted = await self._query_backends(request, credentials.kind, claimed)
         if account is None or not accepted.incarnation:
             account = await self._provide_account(accepted.name, credentials.kind)
         progress.account_id = account.account_id
@@ -246,7 +246,7 @@ class LoginManager:
         )
         raise AuthorizationError
 
-    async def _ask_backends(
+    async def _query_backends(
         self, request: AuthenticationRequest, kind: SecretKind, claimed: ThrottledUser
     ) -> tuple[str, Accepted]:
         """Return the name and the verdict of the first back end that accepts the credentials."""
@@ -263,7 +263,7 @@ class LoginManager:
                     # Other logins may have failed while this one was waiting.
                     if not throttle.admit(network, claimed):
                         raise LoginThrottledError
-                    if not throttle.may_ask(backend.name, network, claimed):
+                    if not throttle.may_query(backend.name, network, claimed):
                         continue
                     verdict = await calls.run(backend.authenticate(request), _get_outcome)
             except BackendUnavailableError as error:
@@ -284,7 +284,7 @@ class LoginManager:
         name, own_id = progress.credentials.authorization_id, user.account_id
         if name in ("", progress.credentials.name):
             return user
-        account_id = await self._addresses.find_login_account(name, ask_backends=True)
+        account_id = await self._addresses.find_login_account(name, query_backends=True)
         if account_id == own_id:
             return user
         progress.account_id, progress.master_id = account_id, own_id

@@ -43,7 +43,7 @@ class LoginThrottle:
         self._by_network.add(network)
         return False
 
-    def may_ask(self, backend: str, network: str, user: ThrottledUser) -> bool:
+    def may_query(self, backend: str, network: str, user: ThrottledUser) -> bool:
         """Return whether one back end may check another password of the user.
 
         A login that ends in a temporary failure is not counted as failed. Without this limit, the

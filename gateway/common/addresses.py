@@ -128,12 +128,12 @@ class AddressResolver:
             for destination, (account, final) in expansion.destinations.items()
         }
 
-    async def find_login_account(self, name: str, *, ask_backends: bool = False) -> str:
+    async def find_login_account(self, name: str, *, query_backends: bool = False) -> str:
         """Return the id of the one account that a login name identifies, or "" if there is none.
 
-        With `ask_backends`, the result can be the account of a user who does not have one yet.
+        With `query_backends`, the result can be the account of a user who does not have one yet.
         """
-        expansion = await self._expand_owners(name, ask_backends=ask_backends)
+        expansion = await self._expand_owners(name, query_backends=query_backends)
         accounts = {destination.account_id for destination in expansion.destinations}
         if expansion.own_account:
             return expansion.own_account
@@ -149,7 +149,7 @@ class AddressResolver:
 
     async def find_senders(self, address: str) -> Sequence[str]:
         """Return the ids of the accounts that may use the address as their envelope sender."""
-        expansion = await self._expand_owners(address, ask_backends=True)
+        expansion = await self._expand_owners(address, query_backends=True)
         accounts = {
             expansion.own_account,
             *(destination.account_id for destination in expansion.destinations),
@@ -210,8 +210,8 @@ class AddressResolver:
         targets = await expansion.resolve_targets(address, entry)
         return [text for text, each in zip(entry.targets, targets, strict=True) if not each.entry]
 
-    async def _expand_owners(self, name: str, *, ask_backends: bool) -> _Expansion:
-        look_up, parsed = self._look_up if ask_backends else None, MailAddress.parse(name)
+    async def _expand_owners(self, name: str, *, query_backends: bool) -> _Expansion:
+        look_up, parsed = self._look_up if query_backends else None, MailAddress.parse(name)
         expansion = _Expansion(self._new_directory(), self._domains, look_up, catch_all=False)
         entry = await expansion.find(parsed)
         if entry is None and look_up is not None and not parsed.domain:

@@ -115,7 +115,7 @@ class RoutedCall:
                 raise attempts.make_no_replica_error()
             pause_s = attempts.start_next_round(self._error)
             if attempts.rounds == 1 and not self._has_response and balancer.table.epoch:
-                # The shard may have other replicas by now, and none of the known ones can say so.
+                # The shard may have other replicas by now, and none of the known ones responds.
                 return FetchMap(self.end_s - now_s)
             if pause_s:
                 return Backoff(min(pause_s, self.end_s - now_s))

@@ -54,7 +54,7 @@ class Directory(Authenticator):
 LOGINS = LoginOptions(backends=["store", Directory()], master_users=["bob"])
 
 
-async def _ask_postfix_sasl(port: int, name: str, password: str) -> bytes:
+async def _query_postfix_sasl(port: int, name: str, password: str) -> bytes:
     """Return the verdict of the SASL service: OK or FAIL."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
@@ -123,7 +123,7 @@ async def test_a_disabled_account_cannot_log_in(node: str, admin: AsyncClient) -
             assert await imap(f"LOGIN {credentials}") == [
                 "NO [AUTHENTICATIONFAILED] Authentication failed"
             ]
-        assert await _ask_postfix_sasl(ports["postfix_sasl"], "alice", PASSWORD) == b"FAIL"
+        assert await _query_postfix_sasl(ports["postfix_sasl"], "alice", PASSWORD) == b"FAIL"
         async with managesieve_client.connect(ports["managesieve"], "") as sieve:
             assert (await sieve.log_in()).result == "NO"
             assert (await sieve.log_in("alice", "guess")).result == "NO"
@@ -131,7 +131,7 @@ async def test_a_disabled_account_cannot_log_in(node: str, admin: AsyncClient) -
 
         await admin.enable_account("alice")
         await imap.ok(f"LOGIN alice {PASSWORD}")
-        assert await _ask_postfix_sasl(ports["postfix_sasl"], "alice", PASSWORD) == b"OK"
+        assert await _query_postfix_sasl(ports["postfix_sasl"], "alice", PASSWORD) == b"OK"
 
 
 async def test_a_master_session_depends_on_both_accounts(node: str, admin: AsyncClient) -> None:
@@ -251,7 +251,7 @@ async def test_external_logins_are_recorded(node: str, admin: AsyncClient) -> No
     async with run_full_gateway(node, logins=LOGINS) as ports, asyncio.timeout(DEADLINE_S):
         async with connect_client(ports["imap"], "") as imap:
             await imap.ok('LOGIN "alice*bob" directory')
-        assert await _ask_postfix_sasl(ports["postfix_sasl"], "carol", "directory") == b"OK"
+        assert await _query_postfix_sasl(ports["postfix_sasl"], "carol", "directory") == b"OK"
         while not (await admin.get_account("carol")).last_login_time_ms:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     assert (await admin.get_account("bob")).last_login_time_ms
