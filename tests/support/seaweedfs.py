@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
+from mailraft.cluster.ops import metrics
 from mailraft.cluster.ops.local import ports
 from mailraft.wire.aws_config import load_aws_config
 from mailraft.wire.object_storage import BucketUnavailableError, S3Bucket
@@ -45,7 +48,7 @@ class SeaweedFs:
 
     def __init__(self, program: str, directory: Path) -> None:
         self._directory = directory
-        self._ports = ports.choose(2 * len(_COMPONENTS))
+        *self._ports, self._metrics_port = ports.choose(2 * len(_COMPONENTS) + 1)
         self.port = self._ports[_COMPONENTS.index("s3")]
         directory.mkdir()
         credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
@@ -59,6 +62,7 @@ class SeaweedFs:
             *("-volume.max=100", "-volume.minFreeSpace=0"),
             *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"),
             *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),
+            f"-metricsPort={self._metrics_port}",
         ]
         for number, name in enumerate(_COMPONENTS):
             http, grpc = self._ports[number :: len(_COMPONENTS)]
@@ -89,14 +93,36 @@ class SeaweedFs:
         for name, port in zip(_COMPONENTS, self._ports[len(_COMPONENTS) :], strict=True):
             Path(f"/tmp/seaweedfs-{name}-grpc-{port}.sock").unlink(missing_ok=True)
 
+    @contextmanager
+    def freeze(self) -> Iterator[None]:
+        """Suspend the server during the block, so that requests time out instead of failing."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
+    async def count_requests(self) -> Counter[str]:
+        """Return the number of S3 requests of each type since the server last started."""
+        scrape = await metrics.scrape(f"127.0.0.1:{self._metrics_port}")
+        assert scrape.samples, "SeaweedFS did not send its metrics"
+        totals = scrape.sum_by("SeaweedFS_s3_request_total", "type")
+        return Counter({name: int(total) for name, total in totals.items()})
+
     def open(self, prefix: str) -> S3Bucket:
         return S3Bucket(f"s3://{BUCKET}/{prefix}", load_aws_config(os.environ))
+
+
+def find_weed() -> str | None:
+    """Return the path of the SeaweedFS program, or None if it is not installed."""
+    return os.environ.get("MAILRAFT_WEED") or shutil.which("weed") or shutil.which(INSTALLED)
 
 
 @contextmanager
 def run_seaweedfs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SeaweedFs]:
     """Run a server and point the AWS environment at it, or skip the test if there is none."""
-    program = os.environ.get("MAILRAFT_WEED") or shutil.which("weed") or shutil.which(INSTALLED)
+    program = find_weed()
     if program is None:
         pytest.skip("SeaweedFS is not installed: put weed on PATH, or set MAILRAFT_WEED")
     server = SeaweedFs(program, directory)
