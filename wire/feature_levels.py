@@ -53,6 +53,8 @@ DEFAULT_QUOTA = 4
 SESSIONS = 4
 # A replica can be a witness, which stores the log but has no state.
 WITNESSES = 4
+# Old bodies can be moved to object storage.
+COLD_STORAGE = 4
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0"})
 
@@ -103,6 +105,18 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Settings.default_max_messages": DEFAULT_QUOTA,
         "mailraft.v1.LevelPolicy.default_max_bytes": DEFAULT_QUOTA,
         "mailraft.v1.LevelPolicy.default_max_messages": DEFAULT_QUOTA,
+        "mailraft.v1.Settings.cold_after_ms": COLD_STORAGE,
+        "mailraft.v1.Settings.cold_recall": COLD_STORAGE,
+        "mailraft.v1.Settings.cold_grace_ms": COLD_STORAGE,
+        "mailraft.v1.Settings.cold_repack_after_ms": COLD_STORAGE,
+        "mailraft.v1.Settings.cold_pack_bytes": COLD_STORAGE,
+        "mailraft.v1.Settings.cold_pack_wait_ms": COLD_STORAGE,
+        "mailraft.v1.LevelPolicy.cold_after_ms": COLD_STORAGE,
+        "mailraft.v1.LevelPolicy.cold_recall": COLD_STORAGE,
+        "mailraft.v1.LevelPolicy.cold_grace_ms": COLD_STORAGE,
+        "mailraft.v1.LevelPolicy.cold_repack_after_ms": COLD_STORAGE,
+        "mailraft.v1.LevelPolicy.cold_pack_bytes": COLD_STORAGE,
+        "mailraft.v1.LevelPolicy.cold_pack_wait_ms": COLD_STORAGE,
         "mailraft.internal.v1.UpdateAccount.disabled": SESSIONS,
         "mailraft.internal.v1.AccountRecord.disabled": SESSIONS,
         "mailraft.internal.v1.SetPassword.track_revocation": SESSIONS,
@@ -162,6 +176,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.SearchIndexService.RebuildSearchIndexes": (
             "operator tools report an older node as having no index"
         ),
+        "mailraft.internal.v1.ColdStorageService.ReadProbe": "an older node counts as not ready",
         "mailraft.internal.v1.RecoveryService.Survey": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.DropCopies": "operator tools work without it",

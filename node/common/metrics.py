@@ -10,6 +10,56 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 # The buckets range from a fast NVMe flush to a disk so slow that its node loses leadership.
 FLUSH_BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
+BUCKET_READ_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+
+
+class ColdMetrics:
+    """The metrics that the mover, the collector and the readers of cold storage update."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.reads = Counter(
+            "mailraft_cold_reads_total",
+            "Reads of cold bodies, by outcome: cached, fetched, unavailable, missing or damaged.",
+            ("outcome",),
+            registry=registry,
+        )
+        self.read_seconds = Histogram(
+            "mailraft_cold_read_seconds",
+            "Duration of a read of a cold body from the bucket, in seconds.",
+            buckets=BUCKET_READ_BUCKETS_S,
+            registry=registry,
+        )
+        self.cache_bytes = Gauge(
+            "mailraft_cold_cache_bytes",
+            "Size of the cache of cold bodies, in bytes.",
+            registry=registry,
+        )
+        self.bodies = Counter(
+            "mailraft_cold_transferred_bodies_total",
+            "Bodies that this node transferred as a leader, by operation: move, repack or recall.",
+            ("operation",),
+            registry=registry,
+        )
+        self.bytes = Counter(
+            "mailraft_cold_transferred_bytes_total",
+            "Stored size of the transferred bodies, by operation: move, repack or recall.",
+            ("operation",),
+            registry=registry,
+        )
+        self.packs = Counter(
+            "mailraft_cold_pack_events_total",
+            "Packs that this node handled, by event: uploaded, deleted, swept, verified, missing "
+            "or damaged.",
+            ("event",),
+            registry=registry,
+        )
+        self.errors = Counter(
+            "mailraft_cold_errors_total",
+            "Failed background steps of cold storage, by operation: move, repack, recall, delete "
+            "or scrub.",
+            ("operation",),
+            registry=registry,
+        )
 
 
 class NodeMetrics:
@@ -95,6 +145,7 @@ class NodeMetrics:
             "Failures to read or write the search index. A damaged index is rebuilt automatically.",
             registry=registry,
         )
+        self.cold = ColdMetrics(registry)
         self.clock_skew = Gauge(
             "mailraft_clock_skew_seconds",
             "Seconds by which this node's wall clock is ahead of its peers' clocks, or of "

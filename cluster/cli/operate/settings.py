@@ -125,6 +125,34 @@ SETTINGS = (
     ClusterSetting(
         "default_max_messages", "message quota of new accounts; 0: none", str, _parse_number
     ),
+    ClusterSetting(
+        "cold_after_ms",
+        "age at which bodies move to cold storage; 0: never",
+        _format_duration,
+        parse_duration_ms,
+    ),
+    ClusterSetting(
+        "cold_recall", "whether cold bodies are brought back", _format_flag, _parse_flag
+    ),
+    ClusterSetting(
+        "cold_grace_ms",
+        "how long an unused pack stays in the bucket; 0: 1d",
+        _format_duration,
+        parse_duration_ms,
+    ),
+    ClusterSetting(
+        "cold_repack_after_ms",
+        "how long a pack may contain deleted mail; 0: 30d",
+        _format_duration,
+        parse_duration_ms,
+    ),
+    ClusterSetting("cold_pack_bytes", "target size of a pack; 0: 32M", _format_size, parse_size),
+    ClusterSetting(
+        "cold_pack_wait_ms",
+        "how long bodies wait for a full pack; 0: 1d",
+        _format_duration,
+        parse_duration_ms,
+    ),
 )
 
 

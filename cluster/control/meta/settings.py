@@ -5,6 +5,7 @@ from __future__ import annotations
 from mailraft.cluster.control.meta.nodes import edit_head
 from mailraft.cluster.control.meta.state import build_level_policy
 from mailraft.internal.v1 import meta_pb2
+from mailraft.node.cold import settings as cold_settings
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import admin_pb2, common_pb2, error_pb2
@@ -18,7 +19,7 @@ DEFAULTS = admin_pb2.Settings(
     replace_after_ms=10 * 60 * 1000,
 )
 FIELDS = frozenset(each.name for each in admin_pb2.Settings.DESCRIPTOR.fields) - {"etag"}
-_QUOTA_FIELDS = frozenset({"default_max_bytes", "default_max_messages"})
+_LEVEL_4_FIELDS = frozenset({"default_max_bytes", "default_max_messages", *cold_settings.FIELDS})
 REPLICAS = frozenset({1, 3, 5, 7})
 CONCURRENT_MOVES_MAX = 64
 
@@ -47,7 +48,7 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
     if head.feature_level < feature_levels.DEFAULT_QUOTA:
         # A leader that runs 0.4.0 proposes any field name, and every replica must reject these as
         # it does.
-        unknown |= _QUOTA_FIELDS.intersection(request.fields)
+        unknown |= _LEVEL_4_FIELDS.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)
@@ -81,3 +82,8 @@ def _check(settings: admin_pb2.Settings) -> None:
             error_pb2.ERROR_REASON_LEVEL_NOT_ALLOWED,
             "ACCEPTED can be the default only if allow_accepted is set",
         )
+    if settings.cold_after_ms and settings.cold_recall:
+        raise bad_field_error("settings.cold_after_ms: must be 0 while cold_recall is set")
+    pack_bytes = cold_settings.ColdSettings.from_policy(settings).pack_bytes
+    if not cold_settings.PACK_BYTES_MIN <= pack_bytes <= cold_settings.PACK_BYTES_MAX:
+        raise bad_field_error("settings.cold_pack_bytes: must be from 4 KiB to 128 MiB")

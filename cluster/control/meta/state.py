@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.internal.v1 import meta_pb2
+from mailraft.node.cold import settings as cold_settings
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.v1 import cluster_pb2, job_pb2
@@ -99,6 +100,7 @@ def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy
         allow_accepted=head.settings.allow_accepted,
         default_max_bytes=head.settings.default_max_bytes,
         default_max_messages=head.settings.default_max_messages,
+        **{name: getattr(head.settings, name) for name in cold_settings.FIELDS},
     )
     # Below this level a node may run 0.2.0, which changes the setting without a new epoch and
     # cannot read a saved map that contains it.

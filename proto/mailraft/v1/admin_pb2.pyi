@@ -638,6 +638,12 @@ class Settings(_message.Message):
     ETAG_FIELD_NUMBER: _builtins.int
     DEFAULT_MAX_BYTES_FIELD_NUMBER: _builtins.int
     DEFAULT_MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    COLD_AFTER_MS_FIELD_NUMBER: _builtins.int
+    COLD_RECALL_FIELD_NUMBER: _builtins.int
+    COLD_GRACE_MS_FIELD_NUMBER: _builtins.int
+    COLD_REPACK_AFTER_MS_FIELD_NUMBER: _builtins.int
+    COLD_PACK_BYTES_FIELD_NUMBER: _builtins.int
+    COLD_PACK_WAIT_MS_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
     default_ack: _common_pb2.AckLevel.ValueType
@@ -662,6 +668,20 @@ class Settings(_message.Message):
     existing accounts. Requires feature level 4.
     """
     default_max_messages: _builtins.int
+    cold_after_ms: _builtins.int
+    """Bodies move to cold storage this long after the cluster stored them. 0 moves none, and leaves
+    cold bodies where they are. This field and the next five require feature level 4.
+    """
+    cold_recall: _builtins.bool
+    """Whether all cold bodies are brought back to the nodes. Requires that cold_after_ms is 0."""
+    cold_grace_ms: _builtins.int
+    """How long a pack that is no longer used stays in the bucket. 0 means 1 day."""
+    cold_repack_after_ms: _builtins.int
+    """How long a pack may contain deleted mail before it is repacked. 0 means 30 days."""
+    cold_pack_bytes: _builtins.int
+    """The target size of a pack, from 4 KiB to 128 MiB. 0 means 32 MiB."""
+    cold_pack_wait_ms: _builtins.int
+    """How long bodies wait for a full pack before a smaller one is written. 0 means 1 day."""
     def __init__(
         self,
         *,
@@ -675,10 +695,16 @@ class Settings(_message.Message):
         etag: _builtins.str = ...,
         default_max_bytes: _builtins.int = ...,
         default_max_messages: _builtins.int = ...,
+        cold_after_ms: _builtins.int = ...,
+        cold_recall: _builtins.bool = ...,
+        cold_grace_ms: _builtins.int = ...,
+        cold_repack_after_ms: _builtins.int = ...,
+        cold_pack_bytes: _builtins.int = ...,
+        cold_pack_wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

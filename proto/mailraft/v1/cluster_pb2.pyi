@@ -203,6 +203,12 @@ class LevelPolicy(_message.Message):
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     DEFAULT_MAX_BYTES_FIELD_NUMBER: _builtins.int
     DEFAULT_MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    COLD_AFTER_MS_FIELD_NUMBER: _builtins.int
+    COLD_RECALL_FIELD_NUMBER: _builtins.int
+    COLD_GRACE_MS_FIELD_NUMBER: _builtins.int
+    COLD_REPACK_AFTER_MS_FIELD_NUMBER: _builtins.int
+    COLD_PACK_BYTES_FIELD_NUMBER: _builtins.int
+    COLD_PACK_WAIT_MS_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
     default_ack: _common_pb2.AckLevel.ValueType
@@ -213,6 +219,13 @@ class LevelPolicy(_message.Message):
     default_max_bytes: _builtins.int
     """See Settings.default_max_bytes and Settings.default_max_messages."""
     default_max_messages: _builtins.int
+    cold_after_ms: _builtins.int
+    """See the fields of Settings that have the same names."""
+    cold_recall: _builtins.bool
+    cold_grace_ms: _builtins.int
+    cold_repack_after_ms: _builtins.int
+    cold_pack_bytes: _builtins.int
+    cold_pack_wait_ms: _builtins.int
     def __init__(
         self,
         *,
@@ -222,10 +235,16 @@ class LevelPolicy(_message.Message):
         undelete_window_ms: _builtins.int = ...,
         default_max_bytes: _builtins.int = ...,
         default_max_messages: _builtins.int = ...,
+        cold_after_ms: _builtins.int = ...,
+        cold_recall: _builtins.bool = ...,
+        cold_grace_ms: _builtins.int = ...,
+        cold_repack_after_ms: _builtins.int = ...,
+        cold_pack_bytes: _builtins.int = ...,
+        cold_pack_wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
