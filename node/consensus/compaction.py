@@ -7,7 +7,7 @@ not their message bodies, so the sizes in this module exclude bodies.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 
 # Sizes are tracked per run of consecutive entries. A run ends once it reaches either limit.
@@ -116,14 +116,20 @@ def choose_compaction_index(
     base_index: int,
     applied_index: int,
     last_index: int,
-    needed_from: Iterable[int],
+    needed_from: Collection[int],
     limits: CompactionLimits,
+    released_index: int = 0,
 ) -> int | None:
     """Return the index through which to compact the log, or None if it should stay as it is.
 
     `needed_from` holds the indexes from which connected followers and the receivers of outgoing
-    snapshots will continue.
+    snapshots will continue. The entries up to `released_index` are compacted whatever the size of
+    the log, because they keep cold bodies on the disk.
     """
+    if released_index > base_index:
+        released = min((released_index, applied_index, *needed_from))
+        if released > base_index:
+            return released
     entries = last_index - base_index
     if entries <= limits.entries_max and sizes.size_bytes <= limits.bytes_max:
         return None

@@ -50,6 +50,7 @@ from mailraft.node.consensus.messages import (
     ProposalRejected,
     Propose,
     ReadIndex,
+    ReleaseLog,
     SnapshotArrived,
     SnapshotRequest,
     SnapshotResult,
@@ -139,6 +140,8 @@ class RaftGroup:
                 self.snapshots.on_sent(event.replica)
             case TransferLeadership():
                 self.transfers.begin(event.target)
+            case ReleaseLog(_, index):
+                self.snapshots.released_index = index
 
     def _propose(self, event: Propose) -> None:
         if self.witness is not None:  # Nothing could compute the reply, even if it leads.

@@ -82,6 +82,17 @@ class TransferLeadership:
 
 
 @dataclass(frozen=True, slots=True)
+class ReleaseLog:
+    """A request to compact the log through `index`, even if the log is within its limits.
+
+    The entries that a connected follower needs are still kept.
+    """
+
+    group: GroupId
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
 class PrepareShutdown:
     """An event that announces the shutdown of this node.
 
@@ -149,6 +160,7 @@ GroupEvent = (
     | ReadIndex
     | SnapshotArrived
     | SnapshotSent
+    | ReleaseLog
 )
 Event = GroupEvent | PeerUp | PeerDown | FrameReceived | PrepareShutdown
 

@@ -19,6 +19,7 @@ class Snapshots:
         self._raft, self._appends, self._followers = raft, appends, followers
         # The snapshots in transit: maps each receiver to the index from which it will continue.
         self._outgoing: dict[RaftNode, int] = {}
+        self.released_index = 0  # The index of a ReleaseLog event, until the next compaction check.
 
     # ---- compaction ------------------------------------------------------------------------------
 
@@ -31,7 +32,9 @@ class Snapshots:
             last_index=journal.last_index,
             needed_from=self._list_needed_indexes(),
             limits=self._raft.settings.compaction,
+            released_index=self.released_index,
         )
+        self.released_index = 0
         if through is not None:
             term = journal.term(through)
             if term is None:

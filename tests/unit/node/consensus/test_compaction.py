@@ -19,6 +19,7 @@ def through(
     base: int = 1,
     applied: int | None = None,
     needed: Sequence[int] = (),
+    released: int = 0,
 ) -> int | None:
     """Return the index through which a log would be compacted under LIMITS."""
     return choose_compaction_index(
@@ -28,6 +29,7 @@ def through(
         last_index=last,
         needed_from=needed,
         limits=LIMITS,
+        released_index=released,
     )
 
 
@@ -43,6 +45,16 @@ def test_a_log_within_its_limits_stays() -> None:
     """A log below both the entry limit and the byte limit is not compacted."""
     assert through(make_log(1_000, 100), 1_001) is None
     assert through(make_log(10, 10_000), 11) is None
+
+
+def test_released_entries_are_compacted_unless_they_are_still_needed() -> None:
+    """A small log gives up released entries that are applied and on every connected follower."""
+    sizes = make_log(100, 10)
+    assert through(sizes, 101, released=60) == 60
+    assert through(sizes, 101, released=60, applied=50) == 50
+    assert through(sizes, 101, released=60, needed=[40, 101]) == 40
+    assert through(sizes, 101, released=60, needed=[0]) is None
+    assert through(sizes, 101, released=60, base=60) is None
 
 
 def test_a_log_over_the_entry_limit_is_compacted_to_half() -> None:
