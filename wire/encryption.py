@@ -27,6 +27,7 @@ SEGMENT_BYTES = 64 * 1024
 _KEY_BYTES, _SALT_BYTES, _TAG_BYTES = 32, 32, 16
 _FIELDS = struct.Struct(f">{len(MAGIC)}sB8s{_SALT_BYTES}s")
 HEADER_BYTES = _FIELDS.size + 4
+_SEALED_BYTES = SEGMENT_BYTES + _TAG_BYTES
 _KEY_FILE_COMMENT = (
     "# mailraft encryption keys, one per line. The last key encrypts new files.\n"
     "# Keep a copy of this file in a safe place: without it, nothing can be decrypted.\n"
@@ -111,16 +112,47 @@ class KeyRing:
 
         Raises UnknownKeyError, DecryptionError or NewerEncryptionError.
         """
-        key_id = read_key_id(data)
+        segments = _split(memoryview(data)[HEADER_BYTES:], _SEALED_BYTES)
+        return self._decrypt_segments(name, data[:HEADER_BYTES], segments)
+
+    def decrypt_segments(
+        self, name: str, header: bytes, file_bytes: int, start: int, data: bytes
+    ) -> bytes:
+        """Authenticate and decrypt the whole segments that begin at offset `start` of a file.
+
+        `header` and `file_bytes` are the first HEADER_BYTES and the size of the encrypted file.
+        Raises the same errors as `decrypt`.
+        """
+        first = (start - HEADER_BYTES) // _SEALED_BYTES
+        segments = _split(memoryview(data), _SEALED_BYTES, first, start + len(data) == file_bytes)
+        return self._decrypt_segments(name, header, segments)
+
+    def find(self, header: bytes) -> EncryptionKey:
+        """Return the key of the file that has this header. Raises the same errors as `decrypt`."""
+        key_id = read_key_id(header)
         key = next((each for each in self.keys if each.id == key_id), None)
         if key is None:
             raise UnknownKeyError(key_id)
-        cipher = _derive_cipher(key, data[:HEADER_BYTES], name)
-        segments = _split(memoryview(data)[HEADER_BYTES:], SEGMENT_BYTES + _TAG_BYTES)
+        return key
+
+    def _decrypt_segments(
+        self, name: str, header: bytes, segments: list[tuple[bytes, memoryview]]
+    ) -> bytes:
+        cipher = _derive_cipher(self.find(header), header, name)
         try:
             return b"".join(cipher.decrypt(nonce, part, None) for nonce, part in segments)
         except InvalidTag:
             raise DecryptionError("it was changed or renamed after its encryption") from None
+
+
+def locate_segments(file_bytes: int, offset: int, length: int) -> tuple[int, int]:
+    """Return the start and end in an encrypted file of the segments that hold a plaintext range.
+
+    The range begins at `offset % SEGMENT_BYTES` in the plaintext of these segments.
+    """
+    first, last = offset // SEGMENT_BYTES, (offset + max(1, length) - 1) // SEGMENT_BYTES
+    end = HEADER_BYTES + (last + 1) * _SEALED_BYTES
+    return HEADER_BYTES + first * _SEALED_BYTES, min(end, file_bytes)
 
 
 def read_key_id(data: bytes) -> str:
@@ -142,10 +174,13 @@ def _derive_cipher(key: EncryptionKey, header: bytes, name: str) -> AESGCM:
     return AESGCM(HKDF(SHA256(), _KEY_BYTES, salt, header + name.encode()).derive(key.secret))
 
 
-def _split(data: memoryview, size_bytes: int) -> list[tuple[bytes, memoryview]]:
+def _split(
+    data: memoryview, size_bytes: int, first: int = 0, has_last: bool = True
+) -> list[tuple[bytes, memoryview]]:
     """Return the nonce and the data of each segment. Empty data has one empty segment."""
     starts = range(0, max(1, len(data)), size_bytes)
+    last = starts[-1] if has_last else None
     return [
-        (number.to_bytes(11) + bytes([start == starts[-1]]), data[start : start + size_bytes])
-        for number, start in enumerate(starts)
+        (number.to_bytes(11) + bytes([start == last]), data[start : start + size_bytes])
+        for number, start in enumerate(starts, first)
     ]

@@ -69,6 +69,12 @@ class Bucket(Protocol):
     def get(self, name: str, size_bytes: int | None = None) -> StoredObject:
         """Read an object, or its first `size_bytes`. Raises ObjectMissingError."""
 
+    def get_range(self, name: str, start: int, end: int) -> bytes:
+        """Read the bytes from `start` up to `end`, or fewer if the object ends before that.
+
+        Raises ObjectMissingError.
+        """
+
     def put(self, name: str, data: bytes) -> None:
         """Create or replace an object."""
 
@@ -97,12 +103,16 @@ def parse_url(url: str) -> tuple[str, str]:
 class S3Bucket:
     """A Bucket on a server that implements the S3 API."""
 
-    def __init__(self, url: str, config: AwsConfig) -> None:
-        """Prepare the client without sending a request. Raises ValueError or BucketError."""
+    def __init__(self, url: str, config: AwsConfig, *, timeout_s: float | None = None) -> None:
+        """Prepare the client without sending a request. Raises ValueError or BucketError.
+
+        With `timeout_s`, an attempt takes at most that long, and only one retry is made.
+        """
         from obstore.exceptions import BaseError  # noqa: PLC0415
         from obstore.store import S3Store  # noqa: PLC0415
 
         self.url = url
+        self._retries_once = timeout_s is not None
         self._has_access_key = bool(config.access_key_id)
         self._errors = (BaseError, FileNotFoundError)
         bucket, prefix = parse_url(url)
@@ -116,7 +126,7 @@ class S3Bucket:
         client: Any = {
             "allow_http": config.endpoint.startswith("http://"),
             "connect_timeout": timedelta(seconds=CONNECT_TIMEOUT_S),
-            "timeout": timedelta(seconds=REQUEST_TIMEOUT_S),
+            "timeout": timedelta(seconds=timeout_s or REQUEST_TIMEOUT_S),
         }
         if config.ca_bundle:
             client["root_certificate"] = Path(config.ca_bundle).read_bytes()
@@ -138,6 +148,17 @@ class S3Bucket:
             response = self._store.get(name, options=options)
             etag = response.meta["e_tag"] or ""
             return StoredObject(bytes(response.bytes()), etag)
+
+        return self._retry(read)
+
+    def get_range(self, name: str, start: int, end: int) -> bytes:
+        def read() -> bytes:
+            try:
+                return bytes(self._store.get_range(name, start=start, end=end))
+            except self._errors as error:
+                if "status code: 416" in str(error):  # The object ends before `start`.
+                    return b""
+                raise
 
         return self._retry(read)
 
@@ -183,7 +204,7 @@ class S3Bucket:
             except self._errors as cause:
                 error = self._classify(cause)
                 # The first attempt alone may outlast the deadline, if it ends with a timeout.
-                is_late = not is_first and time.monotonic() >= deadline_s
+                is_late = not is_first and (self._retries_once or time.monotonic() >= deadline_s)
                 if is_late or not isinstance(error, BucketUnavailableError):
                     raise error from cause
             time.sleep(random.uniform(backoff_s / 2, backoff_s))

@@ -24,6 +24,12 @@ class MemoryBucket:
             raise ObjectMissingError(name)
         return StoredObject(self.objects[name][:size_bytes], compute_etag(self.objects[name]))
 
+    def get_range(self, name: str, start: int, end: int) -> bytes:
+        self._before_request(f"get_range {name}")
+        if name not in self.objects:
+            raise ObjectMissingError(name)
+        return self.objects[name][start:end]
+
     def put(self, name: str, data: bytes) -> None:
         self._before_request(f"put {name}")
         self.objects[name] = data
