@@ -33,6 +33,7 @@ from mailraft.node.admin.control import ControlService
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
 from mailraft.node.admin.search_index import SearchIndexService
+from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.common.interfaces import (
     MAP_FILE,
     META_GROUP,
@@ -139,6 +140,7 @@ class NodeOptions:
     search_index: bool = True
     peer_address: str | None = None  # With None, peers send their Raft messages over gRPC.
     auto_rebalance: bool = False
+    cold: ColdOptions = ColdOptions()  # noqa: RUF009  # immutable
 
 
 class NodeServer:
@@ -167,6 +169,7 @@ class NodeServer:
         self._options, self.cluster, self._event_loop = options, maps, loop
         self._cached_name = -1, ""  # Caches this node's name for one map epoch.
         self._version = version("mailraft")
+        self.cold_access = ColdAccess(options.cold)
         self._hot_spots = HotSpots(lambda account: maps.shard_of_slot(compute_slot(account)), now_s)
         self.failed = failed if failed is not None else loop.create_future()
         self._stopping, self._grace_s, self._cleanups = asyncio.Event(), 0.0, AsyncExitStack()

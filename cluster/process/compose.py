@@ -183,6 +183,7 @@ def build_caller_limits(settings: ServerSettings) -> CallerLimits:
 
 def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
     from mailraft.cluster.control.member import ClusterMember
+    from mailraft.node.cold.access import ColdOptions
     from mailraft.node.engine.disk_space import DiskReserve
     from mailraft.node.engine.options import StoreOptions
     from mailraft.node.native.library import core
@@ -212,6 +213,14 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         auto_rebalance=settings.auto_rebalance,
         connections_max=settings.connections_max,
         caller_limits=build_caller_limits(settings),
+        cold=ColdOptions(
+            url=settings.cold_url,
+            key_file=settings.cold_key_file,
+            credentials_file=settings.cold_credentials_file,
+            endpoint=settings.cold_endpoint,
+            region=settings.cold_region,
+            cache_bytes=settings.cold_cache_bytes,
+        ),
     )
     maps = ClusterMaps.open(
         settings.map_file, settings.node, settings.data_dir, reach=settings.reach

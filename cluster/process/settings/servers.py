@@ -17,6 +17,7 @@ from mailraft.cluster.process.settings.fields import (
     TcpListenerAddress,
 )
 from mailraft.cluster.process.settings.process import ProcessSettings
+from mailraft.wire.object_storage import parse_url
 
 
 class ServerSettings(ProcessSettings):
@@ -122,6 +123,45 @@ class NodeSettings(ServerSettings):
 
     Without it, a node stores identical data but is slower.
     """
+    cold_url: str = ""
+    """The location of cold storage, as s3://BUCKET/PREFIX. All full nodes need the same value.
+
+    Setting it moves no mail (see `mailraft cold`).
+    """
+    cold_key_file: Path | None = None
+    """The file with the keys that encrypt cold storage, created by `mailraft backup create-key`.
+
+    All full nodes need the same keys. The file is reloaded when it changes.
+    """
+    cold_credentials_file: Path | None = None
+    """An AWS credentials file whose `[default]` profile has access to `cold_url`.
+
+    The file is reloaded when it changes. If this is unset, the node finds credentials as the AWS
+    tools do.
+    """
+    cold_endpoint: str = ""
+    """The URL of the S3 server for `cold_url`. If empty, it is found as the AWS tools find it."""
+    cold_region: str = ""
+    """The region of the bucket in `cold_url`. If empty, it is found as the AWS tools find it."""
+    cold_cache_bytes: Size = Field(default=64 * MIB, ge=0)
+    """Size of the cache for data that was read from cold storage, in bytes; 0 disables it."""
+
+    @model_validator(mode="after")
+    def _check_cold_storage(self) -> Self:
+        if not self.cold_url:
+            names = ("cold_key_file", "cold_credentials_file", "cold_endpoint", "cold_region")
+            if used := [name for name in names if getattr(self, name)]:
+                raise ValueError(f"cold_url: required if {used[0]} is set")
+            return self
+        try:
+            parse_url(self.cold_url)
+        except ValueError as error:
+            raise ValueError(f"cold_url: {error}") from None
+        if self.cold_key_file is None:
+            raise ValueError("cold_key_file: required, because cold storage is always encrypted")
+        if self.cold_endpoint and not self.cold_endpoint.startswith(("http://", "https://")):
+            raise ValueError("cold_endpoint: must begin with https:// or http://")
+        return self
 
     @model_validator(mode="after")
     def _require_tls_for_peers_off_loopback(self) -> Self:

@@ -65,8 +65,8 @@ class StructureService:
                 return await self._parse_in_chunks(reading, row, call)
         raw = ChunkedBytes.from_bytes(await blob_source.read_body(reading.replica, row, call))
         if row.size_bytes <= INLINE_MAX_BYTES:
-            return _serialize_structure(raw)
-        return await asyncio.to_thread(_serialize_structure, raw)
+            return serialize_structure(raw)
+        return await asyncio.to_thread(serialize_structure, raw)
 
     async def _parse_in_chunks(
         self, reading: read_levels.AccountReadView, row: queries.BodyRow, call: HandlerCall
@@ -96,12 +96,13 @@ class StructureService:
 
         pieces = ChunkedBytes([part.size_bytes for part in row.parts], load_chunk)
         try:
-            return await asyncio.to_thread(_serialize_structure, pieces)
+            return await asyncio.to_thread(serialize_structure, pieces)
         finally:
             is_active = False
 
 
-def _serialize_structure(raw: ChunkedBytes) -> bytes:
+def serialize_structure(raw: ChunkedBytes) -> bytes:
+    """Return the GetStructureResponse fields that depend only on the bytes of a message."""
     structure = mime.parse_chunked(raw)
     response = pb.GetStructureResponse(root=structure.root, truncated=structure.truncated)
     response.crlf_places.extend(line_ends.map_crlf_offsets(raw, structure.root))

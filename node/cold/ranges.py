@@ -1,0 +1,42 @@
+"""Reads a range of an encrypted pack with one request."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from mailraft.wire.encryption import SEGMENT_BYTES, DecryptionError, KeyRing, locate_segments
+from mailraft.wire.object_storage import Bucket
+
+
+class PackObject(NamedTuple):
+    """The facts about a pack that are needed to read a part of it."""
+
+    name: str  # The name of the object in the bucket, which the encryption authenticates.
+    header: bytes  # The encryption header.
+    size_bytes: int  # The size of the encrypted object.
+
+
+def read_pack_range(
+    bucket: Bucket, keys: KeyRing, pack: PackObject, offset: int, length: int
+) -> bytes:
+    """Return a range of a pack's plaintext. This blocks, and uses no cache.
+
+    Raises BucketError, ObjectMissingError, UnknownKeyError, or DecryptionError for a damaged pack.
+    """
+    skipped = offset % SEGMENT_BYTES
+    data = read_segments(bucket, keys, pack, offset, length)[skipped : skipped + length]
+    if len(data) != length:
+        raise DecryptionError("it ends before the requested range")
+    return data
+
+
+def read_segments(
+    bucket: Bucket, keys: KeyRing, pack: PackObject, offset: int, length: int
+) -> bytes:
+    """Return the plaintext of the whole segments that hold a range. See `read_pack_range`."""
+    keys.find(pack.header)  # A missing key should not cost a request.
+    start, end = locate_segments(pack.size_bytes, offset, length)
+    data = bucket.get_range(pack.name, start, end)
+    if len(data) != end - start:
+        raise DecryptionError("it is truncated")
+    return keys.decrypt_segments(pack.name, pack.header, pack.size_bytes, start, data)
