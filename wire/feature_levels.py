@@ -126,6 +126,11 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Node.witness": WITNESSES,
         "mailraft.v1.Replica.witness": WITNESSES,
         "mailraft.v1.JobSpec.promote": WITNESSES,
+        "mailraft.internal.v1.Command.cold": COLD_STORAGE,
+        "mailraft.internal.v1.Reply.cold": COLD_STORAGE,
+        "mailraft.internal.v1.ColdBodyRecord": COLD_STORAGE,
+        "mailraft.internal.v1.ColdShardRecord": COLD_STORAGE,
+        "mailraft.internal.v1.PackRecord": COLD_STORAGE,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.

@@ -294,13 +294,25 @@ class DeleteRange:
 
 @dataclass(frozen=True, slots=True)
 class DeleteBody:
-    """An effect that removes an unreferenced message body: number `ordinal` of entry `index`."""
+    """An effect that removes the local copy of a body: number `ordinal` of entry `index`."""
 
     index: int
     ordinal: int
 
 
-Effect = Put | Delete | DeleteRange | DeleteBody
+@dataclass(frozen=True, slots=True)
+class RestoreBody:
+    """An effect that undoes a DeleteBody, with a copy from the entry that is being applied.
+
+    `source_ordinal` is the number of the copy among the bodies of that entry.
+    """
+
+    index: int
+    ordinal: int
+    source_ordinal: int
+
+
+Effect = Put | Delete | DeleteRange | DeleteBody | RestoreBody
 
 
 @dataclass(slots=True)

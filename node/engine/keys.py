@@ -503,6 +503,45 @@ def parse_due_position(position: bytes) -> tuple[str, str]:
     return account.decode(), position[U64.size + ACCOUNT_HEADER_BYTES + len(account) :].decode()
 
 
+# ---- state: cold storage -------------------------------------------------------------------------
+
+COLD_SHARD = _SHARD + b"\x0c"
+# The half-open ranges of all cold_body(), pack() and pack_member() keys, and of all cold rows.
+COLD_BODIES = (_SHARD + b"\x0d", _SHARD + b"\x0e")
+PACKS = (_SHARD + b"\x0e", _SHARD + b"\x0f")
+PACK_MEMBERS = (_SHARD + b"\x0f", _SHARD + b"\x10")
+COLD_ROWS = (COLD_SHARD, PACK_MEMBERS[1])
+
+
+def cold_body(index: int, ordinal: int) -> bytes:
+    """Return the key that stores the location of a body in a pack."""
+    return COLD_BODIES[0] + _POSITION.pack(index, ordinal)
+
+
+def parse_cold_position(key: bytes) -> tuple[int, int]:
+    """Return the log index and the ordinal in a cold_body() or pack_member() key."""
+    return relative_body_position(key[-_POSITION.size :])
+
+
+def pack(pack_id: bytes) -> bytes:
+    return PACKS[0] + pack_id
+
+
+def parse_pack(key: bytes) -> bytes:
+    """Return the pack ID in a pack() or pack_member() key."""
+    return key[len(PACKS[0]) :][:16]
+
+
+def pack_member(pack_id: bytes, index: int, ordinal: int) -> bytes:
+    """Return the key that lists a cold body as located in a pack. The value is empty."""
+    return PACK_MEMBERS[0] + pack_id + _POSITION.pack(index, ordinal)
+
+
+def pack_members(pack_id: bytes) -> tuple[bytes, bytes]:
+    """Return the half-open range of all pack_member() keys of a pack."""
+    return pack_member(pack_id, 0, 0), pack_member(pack_id, INDEX_END, 0)
+
+
 # ---- state of the meta group ---------------------------------------------------------------------
 # These are shard-wide rows too. The meta group stores its clock and its requests under the same
 # keys as a mail shard.

@@ -28,6 +28,7 @@ from mailraft.node.common.interfaces import (
     InstallSnapshot,
     Put,
     ReplaceReplicaId,
+    RestoreBody,
     SaveHardState,
     TruncateLog,
     Write,
@@ -66,7 +67,7 @@ def execute_write(
         case SaveHardState():
             _save_hard_state(batch, state, write)
         case ApplyWrite():
-            _apply(batch, state, write)
+            _apply(backend, batch, state, write)
         case CompactLog():
             failpoints.hit("compaction.before")
             _compact(backend, batch, state, write)
@@ -145,7 +146,9 @@ def _save_hard_state(batch: WriteBatchBuilder, state: GroupState, write: SaveHar
     batch.put(keys.META, keys.hard_state(state.group), records.encode_hard_state(new))
 
 
-def _apply(batch: WriteBatchBuilder, state: GroupState, write: ApplyWrite) -> None:
+def _apply(
+    backend: Backend, batch: WriteBatchBuilder, state: GroupState, write: ApplyWrite
+) -> None:
     """Write an entry's effects together with the new applied position.
 
     Entries must be applied once and in order, but entries without effects may be skipped.
@@ -165,12 +168,12 @@ def _apply(batch: WriteBatchBuilder, state: GroupState, write: ApplyWrite) -> No
         for key in effects.deleted:
             batch.delete(keys.STATE, prefix + key)
     else:
-        _write_effects(batch, state, effects)
+        _write_effects(backend, batch, state, effects)
     _put_applied(batch, state)  # This comes last, so that no effect can overwrite it.
 
 
 def _write_effects(
-    batch: WriteBatchBuilder, state: GroupState, effects: tuple[Effect, ...]
+    backend: Backend, batch: WriteBatchBuilder, state: GroupState, effects: tuple[Effect, ...]
 ) -> None:
     prefix = state.state_prefix
     for effect in effects:
@@ -188,8 +191,23 @@ def _write_effects(
                 batch.delete(keys.BODY, _body_key(state, index, ordinal))
             case DeleteBody(index, ordinal):
                 batch.put(keys.STATE, prefix + keys.dead_body(index, ordinal), b"")
+            case RestoreBody():
+                _restore_body(backend, batch, state, effect)
             case _:
                 assert_never(effect)
+
+
+def _restore_body(
+    backend: Backend, batch: WriteBatchBuilder, state: GroupState, effect: RestoreBody
+) -> None:
+    """Copy a body of the entry that is being applied to an earlier position."""
+    index, source = state.applied.index, effect.source_ordinal
+    body = backend.get(keys.BODY, _body_key(state, index, source))
+    if body is None:
+        raise records.log_corrupt_error(state.group, index, f"body {source} is missing")
+    batch.put(keys.BODY, _body_key(state, effect.index, effect.ordinal), body)
+    # A pending deletion would otherwise remove the restored body at the next log compaction.
+    batch.delete(keys.STATE, state.state_prefix + keys.dead_body(effect.index, effect.ordinal))
 
 
 def _compact(

@@ -16,6 +16,7 @@ from mailraft.node.mailstore.accounts import (
     logins,
     mailbox_change,
 )
+from mailraft.node.mailstore.cold import commands as cold
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
 from mailraft.node.mailstore.maintenance import derivation, run_task
@@ -99,6 +100,8 @@ class MailStateMachine:
                 raise TypeError(f"a proposal must contain a Command, not {type(command).__name__}")
             if command.WhichOneof("action") not in _ACTIONS:
                 raise ValueError("the command has no supported action")
+            if command.HasField("cold"):
+                cold.check_proposal(command.cold, proposal.bodies)
             copy = batch.commands.add()
             copy.CopyFrom(command)
             copy.body_base = len(bodies)
@@ -121,7 +124,8 @@ def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> 
     except MailstoreError as error:
         txn.rollback()
         reply = command_pb2.Reply(format=rules.FORMAT, refusal=error.to_refusal())
-    blobs.free_unreferenced(context)
+    if not reply.HasField("cold"):  # A recall deletes the bodies that it carries.
+        blobs.free_unreferenced(context)
     return reply
 
 
@@ -222,5 +226,6 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "collect_bodies": blobs.collect,
     "derive_again": derivation.replace,
     "record_login": logins.record_login,
+    "cold": cold.apply,
 }
 _ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

@@ -14,7 +14,15 @@ from typing import Any, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from mailraft.node.common.interfaces import Delete, DeleteBody, DeleteRange, Effect, Put, View
+from mailraft.node.common.interfaces import (
+    Delete,
+    DeleteBody,
+    DeleteRange,
+    Effect,
+    Put,
+    RestoreBody,
+    View,
+)
 from mailraft.node.mailstore import rules
 
 M = TypeVar("M", bound=Message)
@@ -34,7 +42,7 @@ class Transaction:
         self._writes = self._committed  # The writes since the last begin().
         # Key ranges that are deleted from the view before the writes are applied.
         self._ranges: tuple[DeleteRange, ...] = ()
-        self._bodies: tuple[DeleteBody, ...] = ()
+        self._bodies: tuple[DeleteBody | RestoreBody, ...] = ()
         self._savepoint: tuple[Any, ...] | None = None  # The state that rollback() restores.
 
     # ---- Reading ---------------------------------------------------------------------------------
@@ -140,8 +148,12 @@ class Transaction:
         self._ranges = (*self._ranges, DeleteRange(start, end))
 
     def delete_body(self, index: int, ordinal: int) -> None:
-        """Delete a message body from storage. No row may refer to the body any longer."""
+        """Delete the local copy of a message body, which must be unreferenced or cold."""
         self._bodies = (*self._bodies, DeleteBody(index, ordinal))
+
+    def restore_body(self, index: int, ordinal: int, source_ordinal: int) -> None:
+        """Store a copy of one of this log entry's bodies at an earlier position."""
+        self._bodies = (*self._bodies, RestoreBody(index, ordinal, source_ordinal))
 
     # ---- Savepoints ------------------------------------------------------------------------------
 
@@ -166,7 +178,8 @@ class Transaction:
     def effects(self) -> tuple[Effect, ...]:
         """Return the buffered writes as effects for the storage engine.
 
-        Range deletions come first, then single keys in key order, then deletions of bodies.
+        Range deletions come first, then single keys in key order, then changes to bodies in the
+        order in which they were made.
         """
         rows = [
             Put(key, value) if type(value) is bytes else _to_effect(key, value)

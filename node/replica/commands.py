@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1 import cold_pb2, command_pb2
 from mailraft.node.mailstore.rules import MESSAGES_PER_COMMAND_MAX
 
 # Maintenance steps and other commands that select their own messages do not state a count.
@@ -24,8 +24,8 @@ def count_messages(command: object) -> int:
         return len(command.deliver.recipients)
     if action == "append":
         return len(command.append.items) + len(command.append.document_changes)
-    if action == "write_documents":
-        return max(1, len(command.write_documents.document_changes))
+    if action in ("write_documents", "cold"):
+        return max(1, len(command.write_documents.document_changes), _count_cold(command.cold))
     if action in _UNCOUNTED:
         return command.step_messages or MESSAGES_PER_COMMAND_MAX
     selected = getattr(getattr(command, action), "messages", None)
@@ -36,6 +36,11 @@ def count_messages(command: object) -> int:
     ranges = selected.uids.ranges
     in_ranges = sum(ranges[1::2]) - sum(ranges[::2]) + len(ranges) // 2
     return min(len(selected.messages) + in_ranges, MESSAGES_PER_COMMAND_MAX)
+
+
+def _count_cold(cold: cold_pb2.ColdCommand) -> int:
+    bodies = len(cold.move_bodies.bodies) + len(cold.recall_bodies.bodies)
+    return bodies + len(cold.seal_packs.packs) + len(cold.forget_packs.packs)
 
 
 def count_document_bytes(command: object) -> int:

@@ -16,7 +16,15 @@ from dict_view import DictView
 from driver_commands import build_proposal
 from mailbox_audit import audit
 from mailraft.internal.v1 import command_pb2, record_pb2
-from mailraft.node.common.interfaces import DeleteBody, Effect, Entry, EntryKind, Proposal, View
+from mailraft.node.common.interfaces import (
+    DeleteBody,
+    Effect,
+    Entry,
+    EntryKind,
+    Proposal,
+    RestoreBody,
+    View,
+)
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
@@ -52,6 +60,8 @@ class ApplyDriver:
         self.machines = (MailStateMachine(), MailStateMachine(native=False))
         self.entries: list[Entry] = []
         self.compressed_bodies: dict[tuple[int, int], bytes] = {}
+        # A body is deleted locally when it becomes cold, and again when it is collected.
+        self._moved: set[tuple[int, int]] = set()
         self.now_ms = d.START_MS
 
     @property
@@ -85,7 +95,14 @@ class ApplyDriver:
             self.compressed_bodies[entry.index, ordinal] = compressed_bodies
         for effect in one.effects:
             if isinstance(effect, DeleteBody):
-                del self.compressed_bodies[effect.index, effect.ordinal]
+                position = effect.index, effect.ordinal
+                assert position in self.compressed_bodies or position in self._moved
+                self.compressed_bodies.pop(position, None)
+                if self.view.get(keys.COLD_SHARD) is not None:
+                    self._moved.add(position)
+            elif isinstance(effect, RestoreBody):
+                body = entry.bodies[effect.source_ordinal]
+                self.compressed_bodies[effect.index, effect.ordinal] = body
         replies = []
         for reply in one.replies:
             assert isinstance(reply, command_pb2.Reply)

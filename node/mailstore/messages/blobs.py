@@ -20,6 +20,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.cold import packs
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
@@ -217,18 +218,24 @@ def collect(context: CommandContext, _command: command_pb2.Command) -> command_p
     rows = context.txn.scan(keys.free_body(0), keys.free_body(context.now_ms + 1))
     free_keys = [key for key, _ in islice(rows, rules.MESSAGES_PER_COMMAND_MAX + 1)]
     count, more = 0, False
+    has_cold_bodies = context.txn.get(keys.COLD_SHARD) is not None
     for key in free_keys:
         if count >= rules.MESSAGES_PER_COMMAND_MAX:
             more = True
             break
         _, index, ordinal = keys.parse_free_body(key)
         context.txn.delete(key)
-        count += _collect_one(context.txn, index, ordinal)
+        positions = _collect_one(context.txn, index, ordinal)
+        count += len(positions)
+        if has_cold_bodies:
+            for position in positions:
+                packs.remove_body(context.txn, *position, context.now_ms)
     outcome = command_pb2.ChoreOutcome(count=count, more=more)
     return command_pb2.Reply(format=rules.FORMAT, chore=outcome)
 
 
-def _collect_one(txn: Transaction, index: int, ordinal: int) -> int:
+def _collect_one(txn: Transaction, index: int, ordinal: int) -> list[tuple[int, int]]:
+    """Delete a blob with its local bodies, and return the positions of all its bodies."""
     blob = txn.read(keys.blob(index, ordinal), record_pb2.BlobRecord)
     if blob is not None:
         assert not blob.references, f"body {index}/{ordinal} is marked as free but is referenced"
@@ -242,4 +249,4 @@ def _collect_one(txn: Transaction, index: int, ordinal: int) -> int:
     for position in bodies:
         txn.delete(keys.blob(*position))
         txn.delete_body(*position)
-    return len(bodies)
+    return list(bodies)
