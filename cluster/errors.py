@@ -71,6 +71,12 @@ class NotConfirmedError(ClusterError):
     reason = "NOT_CONFIRMED"
 
 
+class ColdNotReadyError(ClusterError):
+    """A node cannot use the bucket for cold storage, or cannot take the recalled bodies."""
+
+    reason = "COLD_NOT_READY"
+
+
 class CorpusError(ClusterError):
     """No messages could be read from the given path."""
 

@@ -61,7 +61,10 @@ def render_processes(plan: HostPlan, source: Path) -> list[RenderedProcess]:
 
 
 def _render_nodes(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
-    peer_ports = choose_peer_ports(plan.nodes)
+    peer_ports, common = choose_peer_ports(plan.nodes), plan.description.node
+    if plan.host.witness:
+        # A witness reads no cold bodies, so its machine gets neither the key nor the credentials.
+        common = {name: value for name, value in common.items() if not name.startswith("cold_")}
     for index, node in enumerate(plan.nodes):
         fixed = {
             "node": node.id,
@@ -75,7 +78,7 @@ def _render_nodes(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
             node.id,
             fixed | _build_common(f"node-{node.id}", NODE_METRICS_PORT + index),
             {"auto_rebalance": True},
-            merge(plan.description.node, plan.host.node),
+            merge(common, plan.host.node),
             source,
             # The previous release ignores unknown variables, but rejects unknown keys in the file.
             in_environment=("peer_address", "auto_rebalance") if plan.may_have_old_nodes else (),

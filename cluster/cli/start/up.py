@@ -75,6 +75,17 @@ def up(
             help="SMTP server for redirects and automatic replies. Without one, none are sent.",
         ),
     ] = "",
+    cold_url: Annotated[
+        str,
+        typer.Option(
+            metavar="s3://BUCKET/PREFIX",
+            help="Bucket for cold storage (see `mailraft cold`). Later runs remember it.",
+        ),
+    ] = "",
+    cold_key_file: Annotated[
+        Path | None,
+        typer.Option(help="Key file for cold storage.  [default: a new file cold.key in --dir]"),
+    ] = None,
     insecure: Annotated[
         bool, typer.Option("--insecure", help="Run without TLS or certificates.")
     ] = False,
@@ -107,6 +118,8 @@ def up(
             sieve_port=sieve_port,
             pop3_port=pop3_port,
             smtp_relay=_check_relay(smtp_relay),
+            cold_url=cold_url,
+            cold_key_file=cold_key_file,
         )
         asyncio.run(_run(folder, options, output))
 
@@ -200,6 +213,8 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
     relay, security = cluster.options.smtp_relay, "none"
     if cluster.certs_folder:
         security += f", or STARTTLS (trust {directory}/certs/ca.pem)"
+    cold_url = cluster.cold_settings.get("cold_url")
+    cold_line = f"  cold storage    {cold_url} (see mailraft cold status)\n" if cold_url else ""
     typer.echo(
         f"ready after {elapsed_s:.1f} s: {counts}, router at {address}\n"
         f"  data and logs   {directory}\n"
@@ -211,6 +226,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
         f"  mail filters    ManageSieve at {cluster.sieve_address}\n"
         f"  mail servers    LMTP at {cluster.lmtp_address}\n"
         f"  outgoing mail   {f'SMTP to {relay}' if relay else 'not sent (see --smtp-relay)'}\n"
+        f"{cold_line}"
         f"  try             mailraft cluster status{connection_options}\n"
         f"                  mailraft account create alice{connection_options}\n"
         f"                  mailraft mail deliver message.eml --to alice{connection_options}\n"

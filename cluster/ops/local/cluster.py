@@ -4,6 +4,7 @@
     DIR/certs/              the CA and the certificates, unless the cluster is insecure
     DIR/n1/, n2/, ...       node.toml and data/; a node without data/ is not started
     DIR/router/router.toml, DIR/gateway/gateway.toml
+    DIR/cold.toml, cold.key the bucket and the key for cold storage, if it is used
     DIR/logs/*.log          one log per process
     DIR/run.json            process IDs and addresses; exists only while running
     DIR/lock                held while running, so that only one cluster uses DIR
@@ -36,7 +37,7 @@ from mailraft.cluster.errors import (
     SettingsError,
 )
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports, runfile
+from mailraft.cluster.ops.local import cold_storage, ports, runfile
 from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
@@ -91,6 +92,9 @@ class LocalOptions:
         pop3_port: The gateway's POP3 port; 0 picks a free one, and None disables it.
         witnesses: The number of witness nodes, which are numbered after the full nodes. None uses
             the existing cluster's number, or 0.
+        cold_url: The bucket for cold storage. If empty, that of the previous run is used, if any.
+        cold_key_file: The key file for cold storage. None uses that of the previous run, or
+            creates one.
     """
 
     nodes: int | None = None
@@ -105,6 +109,8 @@ class LocalOptions:
     smtp_relay: str = ""
     pop3_port: int | None = None
     witnesses: int | None = None
+    cold_url: str = ""
+    cold_key_file: Path | None = None
 
 
 class LocalCluster:
@@ -128,6 +134,7 @@ class LocalCluster:
         # The addresses that are not in the cluster map, by process name and setting.
         self._extra_addresses: dict[tuple[str, str], str] = {}
         self._nodes: dict[int, ChildProcess] = {}
+        self.cold_settings: dict[str, str] = {}  # Empty if the nodes have no bucket.
         self._router: ChildProcess | None = None
         self._gateway: ChildProcess | None = None
         self._node_pool: NodePool | None = None  # The channels to all processes.
@@ -215,6 +222,9 @@ class LocalCluster:
         self._take_lock()
         await self._wait_for_orphans()
         private_files.make_directory(self.logs_folder)
+        self.cold_settings = cold_storage.prepare_settings(
+            self.folder, self.options.cold_url, self.options.cold_key_file
+        )
         router_port = self._prepare_map()
         self.router_address = f"{ports.LOOPBACK}:{router_port}"
         if not self.options.insecure:
@@ -561,7 +571,7 @@ class LocalCluster:
         directory = self._get_node_directory(node)
         values = self._build_process_settings(f"n{node}", self.address_of(node))
         values |= {"data_dir": Path("data"), "disk_reserve_bytes": DISK_RESERVE_BYTES}
-        settings.dump(directory / "node.toml", {"node": node, **values})
+        settings.dump(directory / "node.toml", {"node": node, **values, **self.cold_settings})
         arguments = ("node", "--config", str(directory / "node.toml"))
         child = ChildProcess(f"n{node}", arguments, self.logs_folder / f"n{node}.log")
         # Release 0.4.0 rejects an unknown setting in the file, but ignores it in the environment.
