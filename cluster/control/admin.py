@@ -12,6 +12,7 @@ from mailraft.cluster.control.controller import Controller
 from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.metagroup import MetaGroup, compute_fingerprint
+from mailraft.cluster.control.moves import UNAPPLIED_ENTRIES_MAX, count_unapplied_entries
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.overview import build_overview
 from mailraft.cluster.control.topology.witnesses import select_shard_nodes
@@ -121,6 +122,8 @@ class AdminHandlers:
             raise errors.ReplicaNotFoundError(
                 f"replica {to} of shard {request.shard} is a witness, which cannot lead"
             )
+        if to != leader.replica_id:
+            _check_apply_backlog(observed, leader, to)
         if not request.validate_only and to != leader.replica_id:
             hand_over = control_pb2.HandOverRequest(group=request.shard, replica_id=to)
             try:
@@ -271,4 +274,27 @@ def _check_majority_without(
         raise errors.QuorumUnavailableError(
             f"shard {group.id} has {len(remaining)} of {len(voters)} voters without node "
             f"{removed}, which is not a quorum to replace it"
+        )
+
+
+def _check_apply_backlog(
+    observed: ClusterObservation, leader: control_pb2.ReplicaReport, to: int
+) -> None:
+    """Raise ReplicaLaggingError if a leadership transfer would stall the shard.
+
+    If `to` is 0, the leader chooses the target, so one replica without a backlog is sufficient.
+    """
+    backlogs = {
+        each: count_unapplied_entries(observed, leader, each)
+        for each in leader.configuration.voters
+        if to in (0, each)
+        and each != leader.replica_id
+        and not is_witness(each)
+        and observed.is_reachable(get_node_number(each))
+    }
+    best = min(backlogs, key=backlogs.__getitem__, default=None)
+    if best is not None and backlogs[best] > UNAPPLIED_ENTRIES_MAX:
+        raise errors.ReplicaLaggingError(
+            f"shard {leader.group}: the replica on node {get_node_number(best)} must apply "
+            f"{backlogs[best]} more log entries before it can serve as the leader"
         )

@@ -228,8 +228,15 @@ def is_ready_to_lead(
     A new leader completes no write until it has applied all earlier entries, and a replica that was
     just copied may have stored many more entries than it has applied.
     """
-    unapplied = leader.applied_index - _get_report(observed, leader.group, replica).applied_index
+    unapplied = count_unapplied_entries(observed, leader, replica)
     return is_caught_up(observed, leader, replica) and unapplied <= UNAPPLIED_ENTRIES_MAX
+
+
+def count_unapplied_entries(
+    observed: ClusterObservation, leader: control_pb2.ReplicaReport, replica: ReplicaId
+) -> int:
+    """Return how many more entries the leader has applied than a replica has reported."""
+    return leader.applied_index - _get_report(observed, leader.group, replica).applied_index
 
 
 def _get_report(

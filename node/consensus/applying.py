@@ -60,6 +60,12 @@ class ApplyQueue:
         return self._taken_index < self._raft.released_index
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether so many committed entries are unapplied that this replica should not lead."""
+        unapplied = self._raft.commit_index - self.applied_index
+        return unapplied > self._settings.apply_backlog_entries and not self._raft.is_witness
+
+    @property
     def deferred_entries(self) -> int:
         """The number of committed entries that wait only for the next batch."""
         return self._deferred_index - self._taken_index

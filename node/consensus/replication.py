@@ -139,6 +139,7 @@ class AppendReceiver:
         reply.amnesic = self._raft.journal.rejoining
         reply.replicated_index = self._raft.replicated_index
         reply.batching = self._applying.is_batching
+        reply.apply_backlog = self._applying.has_backlog
         self._raft.send(leader.id, append_reply=reply)
 
 
@@ -157,6 +158,7 @@ class Progress:
     # The time at which the commit index is sent if no entry has carried it by then.
     commit_deadline_s: float | None = None
     is_batching: bool = False  # The follower applies in batches, so the commit index can wait.
+    has_apply_backlog: bool = False  # This is as old as the follower's last acknowledgement.
     read_s: float = -math.inf  # The time at which the follower was last sent a read index.
     last_prev_index: int = 0  # The prev_log_index of the last append.
     awaits_snapshot: bool = False  # The next entry that the follower needs has been compacted.
@@ -282,6 +284,7 @@ class ProgressTracker:
         progress.on_acknowledged(reply.match_index)
         progress.commit_known = max(progress.commit_known, reply.commit_index)
         progress.replicated_known = reply.replicated_index
+        progress.has_apply_backlog = reply.apply_backlog
         self._record_batching(progress, reply)
         raft.append_pending = True
 
@@ -387,6 +390,26 @@ class ProgressTracker:
     def find_most_up_to_date(self, nodes: Sequence[RaftNode]) -> RaftNode:
         """Return the follower among `nodes` that has the highest match index."""
         return max(nodes, key=lambda node: self._raft.match_index[node])
+
+    def choose_transfer_target(self, nodes: Sequence[RaftNode]) -> RaftNode:
+        """Return the follower among `nodes` that can serve soonest as the leader.
+
+        A new leader completes no request until it has applied all earlier entries. A follower with
+        such a backlog is still chosen if no other is current, because this node must not lead.
+        """
+        raft, active = self._raft, self.list_recently_active()
+        current_index = raft.journal.last_index - self._settings.apply_backlog_entries
+        ready = [
+            node
+            for node in nodes
+            if node in active
+            and raft.match_index[node] >= current_index
+            and not self.progress(node).has_apply_backlog
+        ]
+        best = self.find_most_up_to_date(nodes)
+        if ready and self.progress(best).has_apply_backlog:
+            return self.find_most_up_to_date(ready)
+        return best
 
     # ---- sending ---------------------------------------------------------------------------------
 

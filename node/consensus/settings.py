@@ -48,6 +48,9 @@ class RaftSettings:
     # If a write is not durable after this time, the disk counts as hung and the node gives up
     # leadership.
     disk_hung_s: float = 1.0
+    # A follower with more committed entries than this left to apply is the last choice of a
+    # leadership transfer.
+    apply_backlog_entries: int = 1024
     # A witness discards entries at most this often, because each range deletion slows the store.
     witness_discard_s: float = 1.0
 

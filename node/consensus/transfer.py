@@ -39,13 +39,13 @@ class LeadershipTransfer:
         """Start transferring leadership to `target`, if this replica leads and the target is
         eligible.
 
-        A target of 0 selects the eligible voter with the longest matching log.
+        A target of 0 selects the eligible voter that can serve soonest.
         """
         if self._raft.role != LEADER:
             return
         eligible = [node for node in self._followers.transfer_targets() if target in (0, node.id)]
         if eligible:
-            self.begin_with(self._followers.find_most_up_to_date(eligible))
+            self.begin_with(self._followers.choose_transfer_target(eligible))
 
     def begin_with(self, target: RaftNode) -> None:
         """Start transferring this replica's leadership to a voter that the caller has chosen."""

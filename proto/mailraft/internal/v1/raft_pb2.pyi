@@ -50,7 +50,7 @@ class Configuration(_message.Message):
     """The members of a Raft group. A replica ID is (node ID << 32 | incarnation). A replica that is
     removed and added again, or that lost its disk, returns with a higher incarnation, so that its
     old votes and acknowledgements are never attributed to the new replica. 0 means no replica.
-    Bit 63 is set in the ID of a witness, which votes and stores the log but applies nothing.
+    Bit 23 is set in the ID of a witness, which votes and stores the log but applies nothing.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -463,6 +463,7 @@ class AppendReply(_message.Message):
     COMMIT_INDEX_FIELD_NUMBER: _builtins.int
     AMNESIC_FIELD_NUMBER: _builtins.int
     REPLICATED_INDEX_FIELD_NUMBER: _builtins.int
+    APPLY_BACKLOG_FIELD_NUMBER: _builtins.int
     BATCHING_FIELD_NUMBER: _builtins.int
     success: _builtins.bool
     match_index: _builtins.int
@@ -477,6 +478,8 @@ class AppendReply(_message.Message):
     """
     replicated_index: _builtins.int
     """Sent only by a witness: the highest AppendEntries.replicated_index that it has received."""
+    apply_backlog: _builtins.bool
+    """True if the sender has many committed entries left to apply, so it would be a poor leader."""
     batching: _builtins.bool
     """True if nothing waits for the sender to apply entries, so the leader may delay an append that
     carries only the commit index.
@@ -490,11 +493,12 @@ class AppendReply(_message.Message):
         commit_index: _builtins.int = ...,
         amnesic: _builtins.bool = ...,
         replicated_index: _builtins.int = ...,
+        apply_backlog: _builtins.bool = ...,
         batching: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "batching", b"batching", "commit_index", b"commit_index", "match_index", b"match_index", "replicated_index", b"replicated_index", "retry_index", b"retry_index", "success", b"success"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "apply_backlog", b"apply_backlog", "batching", b"batching", "commit_index", b"commit_index", "match_index", b"match_index", "replicated_index", b"replicated_index", "retry_index", b"retry_index", "success", b"success"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

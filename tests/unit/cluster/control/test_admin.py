@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from dataclasses import replace
 from typing import cast
 
 import pytest
@@ -85,6 +87,33 @@ async def test_a_transfer_reports_a_leader_only_if_one_was_requested() -> None:
     response = await admin.TransferLeadership(automatic, cast(HandlerCall, controller))
     assert not response.HasField("leader")
     assert controller.transfers == [replica_id(2, 1), 0]
+
+
+@pytest.mark.parametrize(
+    ("applied", "to", "is_rejected"),
+    [((0, 5000), 2, True), ((0, 5000), 3, False), ((0, 5000), 0, False), ((0, 0), 0, True)],
+)
+async def test_a_transfer_to_a_replica_with_an_apply_backlog_is_rejected(
+    applied: tuple[int, int], to: int, is_rejected: bool
+) -> None:
+    """The shard would complete no request until the new leader had applied its backlog."""
+    controller = _FakeController()
+    reports = dict(controller.observation.reports)
+    reports[1].replicas[0].applied_index = 5000
+    for number, index in enumerate(applied, 2):
+        reports[number] = control_pb2.ReportResponse(node_id=number)
+        reports[number].replicas.add(group=1, replica_id=replica_id(number, 1), applied_index=index)
+    controller.observation = replace(
+        controller.observation, reports=reports, report_age_s=dict.fromkeys(reports, 0.0)
+    )
+    admin = AdminHandlers(
+        cast(MetaGroup, controller), cast(Controller, controller), cast(JobHandlers, None)
+    )
+    request = admin_pb2.TransferLeadershipRequest(shard=1, to_replica_id=to and replica_id(to, 1))
+    rejection = pytest.raises(errors.ReplicaLaggingError, match="node 2 must apply 5000 more")
+    with rejection if is_rejected else nullcontext():
+        await admin.TransferLeadership(request, cast(HandlerCall, controller))
+    assert len(controller.transfers) == (0 if is_rejected else 1)
 
 
 async def test_undrain_does_not_cancel_a_decommission() -> None:
