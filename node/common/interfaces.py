@@ -20,8 +20,10 @@ META_GROUP: GroupId = 0  # Stores the cluster map. Mail shards are numbered from
 MAP_FILE = "cluster-map.json"  # A node's copy of the cluster map, in its data directory.
 ReplicaId = int  # node number << 32 | incarnation; 0 means no replica.
 # This bit is set in the id of a witness, a replica that stores the log but has no state. Since it
-# is part of the id, a replica never changes its kind, and no two nodes can disagree about it.
-WITNESS_BIT = 1 << 63
+# is part of the id, a replica never changes its kind, and no two nodes can disagree about it. It
+# lies between the sequential part of the incarnation and the count of forced recoveries, because
+# node numbers use all of their 32 bits.
+WITNESS_BIT = 1 << 23
 
 
 def replica_id(node: int, incarnation: int, *, witness: bool = False) -> ReplicaId:
@@ -33,12 +35,12 @@ def replica_id(node: int, incarnation: int, *, witness: bool = False) -> Replica
 
 
 def get_node_number(replica: ReplicaId) -> int:
-    return (replica & ~WITNESS_BIT) >> 32
+    return replica >> 32
 
 
 def is_witness(replica: ReplicaId) -> bool:
     """Return whether a replica is a witness, which votes and stores the log but applies nothing."""
-    return replica >= WITNESS_BIT
+    return bool(replica & WITNESS_BIT)
 
 
 class EntryKind(enum.IntEnum):

@@ -8,7 +8,7 @@ from mailraft.cluster.control.meta import nodes
 from mailraft.cluster.control.meta.state import FINISHED, format_job_id, parse_job_id
 from mailraft.cluster.control.topology.witnesses import explain_unsafe_move
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.common.interfaces import META_GROUP, is_witness, replica_id
+from mailraft.node.common.interfaces import META_GROUP, WITNESS_BIT, is_witness, replica_id
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.transaction import Transaction
@@ -149,6 +149,8 @@ def _begin_move(
                     f"move.to_node_id: node {other} on the same host {target.host} already has a "
                     "replica"
                 )
+        if head.next_incarnation & WITNESS_BIT:
+            raise limit_reached_error("replica incarnations", WITNESS_BIT - 1)
         witness = target.witness and move.shard != META_GROUP
         record.new_replica_id = replica_id(target.id, head.next_incarnation, witness=witness)
         head.next_incarnation += 1

@@ -8,6 +8,7 @@ from mailraft.cluster.control.meta import jobs, levels, nodes, settings
 from mailraft.internal.v1 import meta_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     META_GROUP,
+    WITNESS_BIT,
     ApplyResult,
     Entry,
     EntryKind,
@@ -117,9 +118,11 @@ def _bootstrap(
     if transaction.get(keys.CLUSTER_HEAD) is not None:
         return reply
     first = command.bootstrap.map
-    incarnations = [each.replica_id & 0xFFFFFFFF for each in first.meta.replicas]
-    for shard in first.shards:
-        incarnations.extend(each.replica_id & 0xFFFFFFFF for each in shard.replicas)
+    incarnations = [
+        each.replica_id & 0xFFFFFFFF & ~WITNESS_BIT
+        for shard in (first.meta, *first.shards)
+        for each in shard.replicas
+    ]
     head = transaction.edit_or_create(keys.CLUSTER_HEAD, meta_pb2.MetaHeadRecord)
     head.cluster_id, head.epoch = first.cluster_id, first.epoch
     head.next_node_id = max(node.id for node in first.nodes) + 1

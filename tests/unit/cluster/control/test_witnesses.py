@@ -11,7 +11,7 @@ from mailraft.cluster.control.overview import RETAINED_ALARM_ENTRIES, build_over
 from mailraft.cluster.control.topology import mapfile, witnesses
 from mailraft.cluster.errors import MapFileError
 from mailraft.internal.v1 import meta_pb2
-from mailraft.node.common.interfaces import is_witness
+from mailraft.node.common.interfaces import get_node_number, is_witness
 from mailraft.node.consensus import membership
 from mailraft.router.core.table import ClusterTopology
 from mailraft.v1 import cluster_pb2, job_pb2
@@ -27,6 +27,18 @@ def make_map(hosts: str, shards: int = 12) -> cluster_pb2.ClusterMap:
         for number, host in enumerate(hosts, 1)
     ]
     return mapfile.make(nodes, shards)
+
+
+@pytest.mark.parametrize("witness", [False, True])
+def test_every_node_number_is_valid(witness: bool) -> None:
+    """Earlier releases allow 32-bit node numbers, and their nodes must not become witnesses."""
+    nodes = [node(number, id=number, state=ACTIVE) for number in (1, 2, 3)]
+    nodes[1].id, nodes[2].id, nodes[2].witness = 2**31, 2**32 - 2, witness
+    [shard] = mapfile.make(nodes, 1).shards
+    kinds = {
+        get_node_number(each.replica_id): is_witness(each.replica_id) for each in shard.replicas
+    }
+    assert kinds == {1: False, 2**31: False, 2**32 - 2: witness}
 
 
 def test_the_controller_and_the_leader_agree_on_the_minimum() -> None:
@@ -99,6 +111,7 @@ def test_a_move_keeps_two_full_replicas() -> None:
         assert get_rejection_reason(meta.move(1, source, target)) == "BAD_FIELD"
     assert get_rejection_reason(meta.move(1, 3, 3)) == "JOB_CONFLICT"
     assert is_witness(meta.move(1, 3, spare).job.new_replica_id)
+    assert meta.head.next_incarnation == mapfile.FIRST_INCARNATION + 2
     assert not get_rejection_reason(meta.begin(promote=job_pb2.PromoteSpec(node_id=3)))
     record = meta.move(2, 3, 3).job
     assert (is_witness(record.old_replica_id), is_witness(record.new_replica_id)) == (True, False)
