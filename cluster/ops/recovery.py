@@ -33,6 +33,7 @@ from mailraft.node.common.interfaces import (
     is_witness,
 )
 from mailraft.node.consensus import forcing
+from mailraft.node.engine.files.quarantine import QUARANTINE_DIRECTORY
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials
@@ -96,6 +97,7 @@ class LostGroup:
     committed: int  # The highest index that any remaining copy knows to be committed.
     generation: int = 0  # The number of earlier forced recoveries of the group.
     ignores_witness: bool = False  # The operator has agreed to discard the witness's entries.
+    damaged_witness: int = 0  # The node of a witness whose log may extend beyond what is readable.
 
     @property
     def leading_witness(self) -> pb.SurveyedReplica | None:
@@ -132,7 +134,8 @@ class LostGroup:
     @property
     def discards_witness_entries(self) -> bool:
         """Whether a witness has entries, possibly acknowledged, that the recovery cannot use."""
-        return self.leading_witness is not None and self.witness_span is None
+        is_ahead = self.leading_witness is not None and self.witness_span is None
+        return is_ahead or bool(self.damaged_witness)
 
     @property
     def other_replicas(self) -> Mapping[ReplicaId, int]:
@@ -209,7 +212,7 @@ class RecoveryPlan:
         for lost in self.recoverable:
             if lost.discards_witness_entries and not lost.ignores_witness:
                 raise WitnessEntriesError(
-                    f"the witness of s{lost.group} has entries that may have been acknowledged, "
+                    f"the witness of s{lost.group} may have entries that were acknowledged, "
                     "but its log is damaged or does not continue the chosen copy",
                     "bring back a newer full replica, or accept the loss with "
                     f"--discard-witness-log s{lost.group}",
@@ -268,8 +271,36 @@ def _assess_group(shard: cluster_pb2.Shard, surveys: Surveys) -> LostGroup | Non
     candidates = [e for e in remaining if e.last_term and is_from_generation(e, generation)]
     committed = max((max(e.commit_index, e.applied_index) for e in candidates), default=0)
     best = next(filter(_is_usable, candidates), None)
+    witness_nodes = [get_node_number(each) for each in voters if is_witness(each)]
+    damaged = [
+        node
+        for node in witness_nodes
+        if node in surveys and _has_damaged_log(surveys[node], shard.id, generation)
+    ]
     return LostGroup(
-        shard.id, tuple(voters), len(available_voters), best, remaining, committed, generation
+        shard.id,
+        tuple(voters),
+        len(available_voters),
+        best,
+        remaining,
+        committed,
+        generation,
+        damaged_witness=min(damaged, default=0),
+    )
+
+
+def _has_damaged_log(survey: pb.SurveyResponse, group: GroupId, generation: int) -> bool:
+    """Return whether the node of a witness has a damaged log of a group, and no complete one.
+
+    A damaged log is surveyed only up to the damage, so its reported end proves nothing.
+    """
+    hosted = [each for each in survey.replicas if each.group == group]
+    if any(not each.stopped and not each.amnesic for each in hosted):
+        return False
+    quarantined = [e for e in survey.copies if e.group == group and e.copy == QUARANTINE_DIRECTORY]
+    return any(each.copy == QUARANTINE_DIRECTORY for each in survey.unread) or any(
+        each.damage and (not each.last_term or is_from_generation(each, generation))
+        for each in (*hosted, *quarantined)
     )
 
 

@@ -209,6 +209,11 @@ def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
             has_witness = any(is_witness(each.replica_id) for each in lost.copies)
             cause = "a witness stores no mailboxes" if has_witness else "no replica is left"
             typer.echo(f"{name} is lost: {cause}. Restore its accounts from a backup.")
+        elif lost.damaged_witness:
+            typer.echo(
+                f"{name}: the log of the witness on {plan.name(lost.damaged_witness)} is damaged. "
+                "Its entries are NOT recovered, although they may be COMMITTED."
+            )
         elif (witness := lost.leading_witness) is not None:
             source = f"the witness on {plan.name(get_node_number(witness.replica_id))}"
             outcome = "are added to the survivor"
@@ -322,6 +327,8 @@ def _plan_to_json(plan: RecoveryPlan) -> dict[str, object]:
                     "last_index": witness.last_index,
                     "recovered": not lost.discards_witness_entries,
                 }
+            if lost.damaged_witness:
+                document["damaged_witness"] = plan.name(lost.damaged_witness)
             document["others_behind"] = {
                 plan.name(get_node_number(replica)): count
                 for replica, count in lost.other_replicas.items()

@@ -72,6 +72,34 @@ def test_entries_of_the_witness_are_not_discarded_silently(condition: dict[str, 
     plan.ignore_witnesses([SHARD]).check_witness_entries()
 
 
+@pytest.mark.parametrize("form", ["truncated", "unreadable", "quarantined", "unreadable store"])
+def test_damage_does_not_hide_the_entries_of_the_witness(form: str) -> None:
+    """A log that is damaged before the survivor's end may still have held acknowledged entries."""
+    name = quarantine.QUARANTINE_DIRECTORY
+    survivor = replica(1, 10, amnesic=True)
+    survivor.configuration.voters[2] = WITNESS
+    survey = pb.SurveyResponse(node_id=3)
+    damaged = replica(3, 10, replica_id=WITNESS, stopped=True, damage="entry 11 is corrupt")
+    if form == "truncated":
+        survey.replicas.append(damaged)
+    elif form == "unreadable":
+        survey.replicas.add(group=SHARD, replica_id=WITNESS, stopped=True, damage="unreadable")
+    elif form == "quarantined":
+        damaged.copy = name
+        survey.copies.append(damaged)
+    else:
+        survey.unread.add(copy=name, reason="its MANIFEST is corrupt")
+    surveys = {1: pb.SurveyResponse(node_id=1, replicas=[survivor]), 3: survey}
+    plan = recovery.plan(CLUSTER_MAP, surveys)
+    with pytest.raises(recovery.WitnessEntriesError):
+        plan.check_witness_entries()
+    plan.ignore_witnesses([SHARD]).check_witness_entries()
+    # A witness that has rejoined since has every entry that it needs.
+    survey.replicas.append(replica(3, 10, replica_id=WITNESS))
+    survey.replicas[-1].configuration.CopyFrom(survivor.configuration)
+    recovery.plan(CLUSTER_MAP, surveys).check_witness_entries()
+
+
 @pytest.fixture
 def witness(tmp_path: Path, entries: list[Entry]) -> Iterator[Store]:  # noqa: F811
     """Yield the store of a witness that has every entry."""
