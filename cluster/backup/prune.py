@@ -38,7 +38,7 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
     DamagedBackupError or BackupKeyError, and removes nothing, if a manifest cannot be read, because
     its chunks are then unknown.
     """
-    with store.lock():
+    with store.lock(dry_run=dry_run):
         # Reservations are read first, so a backup that completes now is seen in at least one form.
         reservations = store.collect_reservations(dry_run=dry_run)
         parents = {each.parent_tag for each in reservations}
@@ -55,7 +55,9 @@ def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = Fal
         )
         manifest_sizes = dict(store.list("clusters/"))
         freed = sum(sizes[name] for name in chunks)
-        freed += sum(manifest_sizes[name] for name in [*segments, *(each.name for each in removed)])
+        # A dry run does not hold the lock, so another prune may have deleted some of these files.
+        names = [*segments, *(each.name for each in removed)]
+        freed += sum(manifest_sizes.get(name, 0) for name in names)
         if not dry_run:
             # The plan is valid only if no backup began while it was made. After this check it
             # stays valid, however late the deletions take effect.

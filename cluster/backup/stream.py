@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ POLL_S = 2.0
 # A segment is written at this interval, or earlier if the buffer reaches this size.
 SEGMENT_S = 10.0
 SEGMENT_BYTES = 16 * 1024 * 1024
+PRUNE_RETRY_S = 60.0
 # The number of shards that are polled concurrently.
 CONCURRENT = 8
 # The reasons for taking a base backup, as reported to the user.
@@ -82,6 +84,7 @@ class LogArchiver:
     _buffered_bytes: int = 0
     _last_write_s: float = 0.0
     _newest_backup_ms: int = 0
+    _prune_retry_s: float = math.inf
 
     def __post_init__(self) -> None:
         self._archive = LogArchive(self.store, self.nodes.map.cluster_id)
@@ -151,6 +154,8 @@ class LogArchiver:
             await self._take_base_backup(FORCED if forced else GAP, forced | gaps)
         elif await self._is_backup_due():
             await self._take_base_backup(SCHEDULED, set())
+        elif time.monotonic() >= self._prune_retry_s:
+            await self._prune()
 
     def flush(self) -> None:
         """Write the buffered entries to the archive and report progress."""
@@ -217,7 +222,17 @@ class LogArchiver:
         await self._write_positions(force_segment=bool(groups))
         self.on_backup(manifest, reason)
         if self.schedule.keep:
-            await call_store(self.store, prune, self.store, manifest.cluster_id, self.schedule.keep)
+            await self._prune()
+
+    async def _prune(self) -> None:
+        """Prune the store, or schedule another attempt if another process has locked it."""
+        self._prune_retry_s = math.inf
+        try:
+            cluster_id = self.nodes.map.cluster_id
+            await call_store(self.store, prune, self.store, cluster_id, self.schedule.keep)
+        except StoreBusyError as error:
+            log.warning("could not prune the backup store, and will try again: %s", error)
+            self._prune_retry_s = time.monotonic() + PRUNE_RETRY_S
 
     async def _write_positions(self, *, force_segment: bool) -> None:
         add = partial(self._archive.add, {}, self._positions, force_segment=force_segment)
@@ -232,7 +247,8 @@ class LogArchiver:
         due_ms = (time.time() - self.schedule.every_s) * 1000
         # This runs at every poll, so the manifests are read only when a backup seems to be due.
         if self._newest_backup_ms <= due_ms:
-            self._newest_backup_ms = (await self._list_backups())[-1].began_ms
+            manifests = await self._list_backups()
+            self._newest_backup_ms = manifests[-1].began_ms if manifests else 0
         return self._newest_backup_ms <= due_ms
 
     def _compute_lag_s(self) -> float:

@@ -85,10 +85,10 @@ class BackupStore(Protocol):
     def delete(self, *names: str) -> None:
         """Delete those of the files that exist, in any order."""
 
-    def lock(self) -> AbstractContextManager[None]:
+    def lock(self, *, dry_run: bool = False) -> AbstractContextManager[None]:
         """Lock the store against concurrent backups and prunes.
 
-        Raises StoreBusyError if it is locked.
+        Raises StoreBusyError if it is locked. A dry run writes nothing, so it may only check that.
         """
 
     def confirm_lock(self) -> None:
@@ -172,8 +172,12 @@ class DirectoryStore:
         return ()
 
     @contextmanager
-    def lock(self) -> Iterator[None]:
-        descriptor = os.open(self._root / f"{_HIDDEN}lock", os.O_RDWR | os.O_CREAT, 0o600)
+    def lock(self, *, dry_run: bool = False) -> Iterator[None]:
+        path = self._root / f"{_HIDDEN}lock"
+        if dry_run and not path.exists():
+            yield
+            return
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

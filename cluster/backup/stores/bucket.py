@@ -101,8 +101,13 @@ class BucketStore:
             self._bucket.delete(names)
 
     @contextmanager
-    def lock(self) -> Iterator[None]:
+    def lock(self, *, dry_run: bool = False) -> Iterator[None]:
         lease = StoreLease(self._bucket)
+        if dry_run:
+            with _translate_errors():
+                lease.check_free()
+            yield
+            return
         with _translate_errors(), lease.hold():
             self._lease = lease
             try:

@@ -63,8 +63,8 @@ class EncryptedStore:
         self._store.delete(*names)
 
     @contextmanager
-    def lock(self) -> Iterator[None]:
-        with self._store.lock():
+    def lock(self, *, dry_run: bool = False) -> Iterator[None]:
+        with self._store.lock(dry_run=dry_run):
             # A running `backup stream` adopts a rotated key with its next base backup.
             self._keys = load_keys(self._key_file)
             self.check_keys()
@@ -110,7 +110,7 @@ class EncryptedStore:
         if not self.has(ENCRYPTION_MARKER):
             # A mistyped --store must not make the key appear unused.
             raise BackupKeyError("this is not an encrypted backup store", "check --store")
-        with self.lock():
+        with self.lock(dry_run=dry_run):
             if key_id not in [each.id for each in self._keys.keys]:
                 raise BackupKeyError(
                     f"{self._key_file} has no key {key_id}", "see: mailraft backup list-keys"
@@ -133,8 +133,8 @@ class EncryptedStore:
                             f"{name} is still encrypted with the key {key_id}",
                             "take a new backup, and prune those from before the rotation",
                         )
-            self.confirm_lock()
             if not dry_run:
+                self.confirm_lock()
                 self.update_marker()
                 remove_key(self._key_file, key_id)
 

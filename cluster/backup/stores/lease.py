@@ -72,7 +72,8 @@ class StoreLease:
         """Extend the lease. Raises StoreBusyError if another process has taken it over."""
         self._extend(LEASE_S)
 
-    def _acquire(self) -> None:
+    def check_free(self) -> None:
+        """Read the lease, and raise StoreBusyError if another process holds it."""
         with suppress(ObjectMissingError):
             current = self._bucket.get(LEASE_NAME)
             _, holder, expires_ms = _parse(current.data)
@@ -83,6 +84,9 @@ class StoreLease:
                     + format_time(expires_ms),
                 )
             self._etag = current.etag
+
+    def _acquire(self) -> None:
+        self.check_free()
         try:
             self._etag = self._bucket.put_if(LEASE_NAME, self._encode(LEASE_S), self._etag)
         except ObjectChangedError:

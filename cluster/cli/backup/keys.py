@@ -83,7 +83,7 @@ def retire_key(
     """Remove an old key that the backup store no longer needs.
 
     Reads the header of every file in the store, and fails if one is encrypted with this key. Other
-    stores and copies of this store are not checked.
+    stores, copies of this store and cold storage are not checked, so none of them may use this key.
 
     Example: mailraft backup retire-key KEY --store /srv/b --key-file b.key
     """

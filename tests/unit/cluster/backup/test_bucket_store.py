@@ -6,26 +6,29 @@ import asyncio
 import itertools
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from backed_up_shard import CLUSTER, GROUP, BackedUpShard, ShardNodes, take_backup
+from mailraft.cluster.backup import stream
 from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.archive import LogArchive, parse_segment_time_ms
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import (
+    DirectoryStore,
     NotStoredError,
     StoreBusyError,
     StoreUnavailableError,
 )
 from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
-from mailraft.cluster.backup.stores import bucket, lease
+from mailraft.cluster.backup.stores import bucket, key_file, lease
 from mailraft.cluster.backup.stores.bucket import BucketStore
+from mailraft.cluster.backup.stores.encrypted import EncryptedStore
 from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 from mailraft.wire.object_storage import BucketUnavailableError
 from memory_bucket import MemoryBucket
@@ -155,6 +158,55 @@ def test_the_lease_is_exclusive() -> None:
         prune(connect(objects), CLUSTER, 1)
     with connect(objects).lock():
         assert list(connect(objects).list("")) == []
+
+
+def test_dry_runs_only_read(shard: BackedUpShard, tmp_path: Path) -> None:
+    """They need no permission to write, and still report that another process has the lock."""
+    objects: Objects = {}
+    requests: list[str] = []
+    path = tmp_path / "keys"
+    key_file.create_key_file(path)
+    unused = key_file.add_key(path).keys[0].id
+    store = EncryptedStore(connect(objects, requests.append), path)
+    for _ in range(2):
+        take_backup(shard, store)
+    requests.clear()
+    assert len(prune(store, CLUSTER, 1, dry_run=True).backups) == 1
+    store.retire_key(unused, dry_run=True)
+    assert {each.split()[0] for each in requests} == {"get", "list"}
+    with connect(objects).lock(), pytest.raises(StoreBusyError):
+        prune(store, CLUSTER, 1, dry_run=True)
+    prune(DirectoryStore(tmp_path / "store", create=True), CLUSTER, 1, dry_run=True)
+    assert list((tmp_path / "store").iterdir()) == []
+
+
+async def test_the_stream_retries_a_prune_that_finds_the_store_locked(
+    shard: BackedUpShard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log is archived in the meantime."""
+    monkeypatch.setattr(stream, "PRUNE_RETRY_S", 0)
+    objects: Objects = {}
+    nodes, store = ShardNodes(shard), connect(objects)
+    await create(nodes, store)
+    with ExitStack() as other_process:
+        archiver = LogArchiver(
+            nodes,
+            store,
+            lambda: create(nodes, store),
+            on_backup=lambda *_: other_process.enter_context(connect(objects).lock()),
+            schedule=BackupSchedule(every_s=1e-9, keep=1),
+            segment_s=0,
+        )
+        await archiver.begin()
+        await asyncio.sleep(0.002)  # The times of backups have a resolution of one millisecond.
+        await archiver.step()
+        archiver.schedule = BackupSchedule(keep=1)
+        deliver(shard)
+        await archiver.step()
+        _, newest = list_backups(store)
+        assert [each.index for each in LogAfterBackup(store, newest, GROUP)] == [shard.index]
+    await archiver.step()
+    assert list_backups(store) == [newest]
 
 
 def test_a_renewal_with_an_unknown_outcome_keeps_the_lease() -> None:
