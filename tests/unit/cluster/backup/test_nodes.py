@@ -180,8 +180,11 @@ async def test_a_compacted_log_triggers_a_new_backup(tmp_path: Path, store: Dire
             stream = create_archiver(nodes, store, reasons)
             await stream.begin()
             await archive_all(stream)
+            archived_index = max(running.applied(each)[0] for each in running.running)
             for number in range(120):
                 await mail.deliver(b"Subject: %d\r\n\r\n" % number, to=["alice"])
+            # There is no gap as long as one follower, which applies later, still has the entries.
+            await wait_until(lambda: min(map(running.base_index, running.running)) > archived_index)
             await stream.step()
             assert reasons == ["initial backup", GAP]
             await mail.deliver(b"Subject: last\r\n\r\n", to=["alice"])
