@@ -170,6 +170,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReportResponse.auto_rebalance": (
             "an older controller waits for an operator to start the rebalance"
         ),
+        "mailraft.internal.v1.AuditBodiesResponse.cold": "older nodes have no cold bodies",
+        "mailraft.internal.v1.ReadShardRequest.skip_lost_bodies": "older nodes have no cold bodies",
         "mailraft.internal.v1.AuditService.Scrub": "operator tools work without it",
         "mailraft.internal.v1.InspectService.Hot": "operator tools work without it",
         "mailraft.internal.v1.InspectService.HotNamed": "operator tools work without it",

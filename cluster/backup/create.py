@@ -46,6 +46,7 @@ async def create(
     *,
     settings: admin_pb2.Settings | None = None,
     full: bool = False,
+    skip_lost: bool = False,
     bytes_per_s: int = 0,
     on_progress: ProgressCallback = lambda _: None,
     locked: bool = False,
@@ -55,7 +56,7 @@ async def create(
     The manifest is written last, because its existence marks the backup as complete. With `full`,
     the bodies of the previous backup are not reused. `bytes_per_s` limits the read rate per node,
     and `on_progress` is called with the number of bytes read. `locked` means that the caller
-    already holds the store's lock.
+    already holds the store's lock. With `skip_lost`, the bodies of lost packs are omitted.
 
     Raises StoreBusyError, DamagedBackupError, or MailraftError if a shard cannot be read.
     """
@@ -72,7 +73,8 @@ async def create(
         # A full backup reserves the newest one too, because that keeps the log which follows it.
         reservation = BackupReservation(name, compute_tag(earlier[-1].name if earlier else ""))
         await stack.enter_async_context(enter_store(store, store.reserve(reservation)))
-        shard = partial(_back_up_shard, nodes, store, name, parent, bytes_per_s, on_progress)
+        options = pb.ReadShardRequest(bytes_per_s=bytes_per_s, skip_lost_bodies=skip_lost)
+        shard = partial(_back_up_shard, nodes, store, name, parent, options, on_progress)
         results = await run_concurrently(
             (partial(shard, group) for group in nodes.groups), CONCURRENT
         )
@@ -129,7 +131,7 @@ async def _back_up_shard(
     store: BackupStore,
     manifest_name: str,
     parent: BackupManifest | None,
-    bytes_per_s: int,
+    options: pb.ReadShardRequest,
     on_progress: ProgressCallback,
     group: int,
 ) -> _ShardResult:
@@ -145,7 +147,7 @@ async def _back_up_shard(
             group,
             store,
             manifest_name,
-            bytes_per_s=bytes_per_s,
+            options=options,
             on_progress=on_progress,
         )
         try:
@@ -172,7 +174,7 @@ async def _read_shard(
     manifest_name: str,
     parent: BackupManifest | None,
     *,
-    bytes_per_s: int,
+    options: pb.ReadShardRequest,
     on_progress: ProgressCallback,
 ) -> _ShardResult:
     """Read one shard from one node into the backup store.
@@ -181,11 +183,8 @@ async def _read_shard(
     backup.
     """
     base = parent.shard(group) if parent is not None else None
-    request = pb.ReadShardRequest(
-        group=group,
-        bodies_above=base.index if base is not None else 0,
-        bytes_per_s=bytes_per_s,
-    )
+    request = pb.ReadShardRequest(group=group, bodies_above=base.index if base is not None else 0)
+    request.MergeFrom(options)
     read = nodes.read_shard(node, request)
     try:
         await read.begin()

@@ -59,6 +59,7 @@ class BodyAuditResult:
     referenced: int = 0
     references: int = 0
     waiting: int = 0
+    cold: int = 0
     missing: int = 0
     orphans: int = 0
     first_missing: list[str] = field(default_factory=list)
@@ -74,6 +75,7 @@ class BodyAuditResult:
         if self.error:
             return f"{head}: not checked: {self.error}"
         line = f"{head}: {self.stored} stored, {self.referenced} referenced, {self.waiting} waiting"
+        line += f", {self.cold} cold" if self.cold else ""
         line += f", {self.missing} missing{_format_ids(self.first_missing)}"
         return f"{line}, {self.orphans} orphans{_format_ids(self.first_orphans)}"
 
@@ -310,6 +312,7 @@ def _build_audit_result(
         shard,
         node,
         **{name: getattr(response, name) for name in names},
+        cold=response.cold,
         missing=response.missing_count,
         orphans=response.orphan_count,
         first_missing=[_format_body_id(each) for each in response.missing[:LISTED_IDS_MAX]],

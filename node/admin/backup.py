@@ -7,6 +7,7 @@ entry that is sent is committed. See docs/decisions/0012.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import chain, islice
@@ -16,12 +17,14 @@ import grpc
 
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, command_pb2, record_pb2
+from mailraft.node.admin.backup_source import BackupSource
+from mailraft.node.cold.access import ColdAccess, ColdOptions
+from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.common.interfaces import GroupId, LogCorruptError, View
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
-from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
@@ -59,9 +62,12 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         node: BackupHost,
         runtime: Runtime,
         lag_ms: Callable[[], float],
+        cold: ColdAccess | None = None,
+        run_in_thread: RunInThread = asyncio.to_thread,
     ) -> None:
         """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
         self._node, self._lag_ms = node, lag_ms
+        self._cold, self._run_in_thread = cold or ColdAccess(ColdOptions()), run_in_thread
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._busy = False
 
@@ -75,11 +81,19 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self._busy = True
         try:
             time_ms = await self._catch_up(request.group)
-            source = self._store.snapshot(request.group, bodies_above=request.bodies_above)
+            source = BackupSource(
+                self._store,
+                request.group,
+                request.bodies_above,
+                self._cold,
+                self._run_in_thread,
+                skip_lost=request.skip_lost_bodies,
+            )
+            applied = source.snapshot.applied
             begin = pb.ReadShardBegin(
-                index=source.applied.index,
-                term=source.applied.term,
-                digest=source.applied.digest,
+                index=applied.index,
+                term=applied.term,
+                digest=applied.digest,
                 time_ms=time_ms,
                 configuration_version=self._version(request.group),
             )
@@ -201,14 +215,13 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
 
 
 async def _stream_packs(
-    source: SnapshotSource, begin: pb.ReadShardBegin, throttle: Throttle
+    source: BackupSource, begin: pb.ReadShardBegin, throttle: Throttle
 ) -> AsyncIterator[pb.ReadShardResponse]:
-    packs: Iterator[SnapshotPack] = source.packs()
     yield pb.ReadShardResponse(begin=begin)
-    for pack in packs:
+    async for pack in source.iter_packs():
         yield pb.ReadShardResponse(pack=pack_to_wire(pack))
         await throttle.pace(pack.size_bytes)
-    yield pb.ReadShardResponse(end=end_to_wire(source))
+    yield pb.ReadShardResponse(end=end_to_wire(source.snapshot))
 
 
 def _iter_contents(view: View, account_id: str) -> Iterator[list[pb.MessageContent]]:

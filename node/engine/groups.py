@@ -24,6 +24,7 @@ class GroupState:
     last_index: int
     applied: AppliedPosition
     marks: tuple[AppliedPosition, ...] = ()
+    keeps_bodies: bool = False  # See Store.keep_bodies.
 
     @property
     def state_prefix(self) -> bytes:
@@ -31,7 +32,13 @@ class GroupState:
 
     def copy(self) -> GroupState:
         return GroupState(
-            self.group, self.metadata, self.hard_state, self.last_index, self.applied, self.marks
+            self.group,
+            self.metadata,
+            self.hard_state,
+            self.last_index,
+            self.applied,
+            self.marks,
+            self.keeps_bodies,
         )
 
 

@@ -81,7 +81,8 @@ class SnapshotSource:
         group, generation = state.group, state.metadata.generation
         prefix = state.state_prefix
         first_body = keys.body(group, generation, bodies_above + 1)
-        self._scans = (
+        self._sent = SnapshotTotals(0, 0, 0)
+        self.scans = (
             (STATE_FAMILY, backend.scan(keys.STATE, prefix, keys.prefix_end(prefix))),
             # The bodies of unapplied entries belong to the log, which a snapshot does not include.
             (
@@ -96,15 +97,22 @@ class SnapshotSource:
         """Yield the snapshot's packs (batches of rows) in order, reading each on demand. Raises
         CorruptionError.
         """
-        count = rows = checksum = 0
-        for family, scan in self._scans:
-            for row_count, data in _split_into_packs(scan):
-                pack = build_pack(count, family, row_count, data)
-                yield pack
-                count += 1
-                rows += row_count
-                checksum = google_crc32c.extend(checksum, _CRC.pack(pack.crc32c))
-        self.totals = SnapshotTotals(count, rows, checksum)
+        for family, scan in self.scans:
+            yield from self.encode(family, scan)
+        self.finish()
+
+    def encode(self, family: int, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[SnapshotPack]:
+        """Yield rows as the next packs of the snapshot, for a caller that adds to `scans`."""
+        for row_count, data in _split_into_packs(rows):
+            sent = self._sent
+            pack = build_pack(sent.pack_count, family, row_count, data)
+            checksum = google_crc32c.extend(sent.crc32c, _CRC.pack(pack.crc32c))
+            self._sent = SnapshotTotals(sent.pack_count + 1, sent.row_count + row_count, checksum)
+            yield pack
+
+    def finish(self) -> None:
+        """Set `totals`, after all rows were encoded."""
+        self.totals = self._sent
 
 
 class SnapshotSink:

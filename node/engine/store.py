@@ -186,6 +186,10 @@ class Store:
         self._sync()
         self._groups[group] = initial_state(group, metadata)
 
+    def keep_bodies(self, group: GroupId) -> None:
+        """Stop deleting the bodies of a group until the store is closed, for replaying a backup."""
+        self._state(group).keeps_bodies = True
+
     def remove_group(self, group: GroupId) -> None:
         """Remove a group's replica, if there is one.
 

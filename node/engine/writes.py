@@ -187,6 +187,8 @@ def _write_effects(
                 batch.delete(keys.STATE, prefix + key)
             case DeleteRange(start, end):
                 batch.delete_range(keys.STATE, prefix + start, prefix + end)
+            case DeleteBody() if state.keeps_bodies:
+                pass
             case DeleteBody(index, ordinal) if index <= state.metadata.base.index:
                 batch.delete(keys.BODY, _body_key(state, index, ordinal))
             case DeleteBody(index, ordinal):
@@ -309,7 +311,8 @@ def _drop_dead_bodies(backend: Backend, batch: WriteBatchBuilder, state: GroupSt
     prefix = state.state_prefix
     start, end = keys.dead_body(0), keys.dead_body(state.metadata.base.index + 1)
     for key, _ in backend.scan(keys.STATE, prefix + start, prefix + end):
-        batch.delete(keys.BODY, _body_key(state, *keys.parse_dead_body(key)))
+        if not state.keeps_bodies:
+            batch.delete(keys.BODY, _body_key(state, *keys.parse_dead_body(key)))
         batch.delete(keys.STATE, key)
 
 

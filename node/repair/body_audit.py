@@ -4,6 +4,8 @@ All scans are pinned within one event loop iteration. The bodies, their referenc
 markers of deleted bodies that await log compaction have the same key order, so they are merged in
 one pass. A stored body with neither a count nor a marker is an orphan, unless it is scheduled for
 collection. The free_body rows that record this have another order, so they are checked last.
+
+A cold body needs no local copy. Its pack is checked separately (see pack_check.py).
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ LISTED_MAX = 100  # The limit on the missing bodies and on the orphans that a re
 SUSPECTS_MAX = 100_000
 
 _BodyPosition = tuple[int, int]
-_COUNTED, _DEAD, _STORED = range(3)
+_COUNTED, _DEAD, _COLD, _STORED = range(4)
 
 
 class TooManySuspectsError(Exception):
@@ -53,9 +55,10 @@ class BodyAudit:
         self.report = audit_service_pb2.AuditBodiesResponse(applied_index=store.applied(group)[0])
         self._counted = view.scan(keys.blob(0, 0), keys.request_bucket(0))
         self._dead = view.scan(*keys.DEAD_BODIES)
+        self._cold = view.scan(*keys.COLD_BODIES)
         self._free = view.scan(keys.free_body(0), keys.DEAD_BODIES[0])
         self._stored = store.bodies(group)
-        self._unreferenced = 0  # The number of stored bodies without references.
+        self._unreferenced = 0  # The number of stored bodies that are cold or have no references.
         self._suspects: dict[_BodyPosition, None] = {}
 
     def steps(self) -> Iterator[tuple[int, int]]:
@@ -89,19 +92,22 @@ class BodyAudit:
     def _merge_scans(self) -> Iterator[tuple[_BodyPosition, int, bytes]]:
         counted = ((keys.parse_blob(key), _COUNTED, value) for key, value in self._counted)
         dead = ((keys.parse_dead_body(key), _DEAD, b"") for key, _ in self._dead)
+        cold = ((keys.parse_cold_position(key), _COLD, b"") for key, _ in self._cold)
         stored = ((keys.body_position(key), _STORED, value) for key, value in self._stored)
         self._reset_body()
-        return heapq.merge(counted, dead, stored, key=itemgetter(0, 1))
+        return heapq.merge(counted, dead, cold, stored, key=itemgetter(0, 1))
 
     def _reset_body(self) -> None:
         self._references = -1  # -1 means that the body has no reference count.
-        self._is_dead = self._is_stored = False
+        self._is_dead = self._is_cold = self._is_stored = False
 
     def _add_row(self, kind: int, value: bytes) -> None:
         if kind == _COUNTED:
             self._references = record_pb2.BlobRecord.FromString(value).references
         elif kind == _DEAD:
             self._is_dead = True
+        elif kind == _COLD:
+            self._is_cold = True
         else:
             self._is_stored = True
             self.report.stored_bytes += len(value)
@@ -109,14 +115,16 @@ class BodyAudit:
     def _finish_body(self, position: _BodyPosition) -> None:
         report = self.report
         report.stored += self._is_stored
+        report.cold += self._is_cold
         report.referenced += self._references > 0
         report.references += max(0, self._references)
-        self._unreferenced += self._is_stored and self._references <= 0
-        if self._references >= 0 and not self._is_stored:
+        self._unreferenced += self._is_stored and (self._references <= 0 or self._is_cold)
+        needs_copy = self._references >= 0 and not self._is_cold
+        if needs_copy and not self._is_stored:
             report.missing_count += 1
             if len(report.missing) < LISTED_MAX:
                 report.missing.append(_to_proto(position))
-        if self._is_stored and self._references < 0 and not self._is_dead:
+        if self._is_stored and not needs_copy and not self._is_dead:
             if len(self._suspects) == SUSPECTS_MAX:
                 raise TooManySuspectsError(
                     f"more than {SUSPECTS_MAX} bodies have no reference count"

@@ -90,7 +90,9 @@ class RestoredShard:
                 ) from error
             # Write every kind of entry as a replica would, so that the digests match.
             applied = ApplyWrite(self.group, entry.index, entry.term, effects)
-            self._store.write([AppendEntries(self.group, (entry,)), applied])
+            # A recall reads the bodies of its own entry, so the entry is written first.
+            self._store.write([AppendEntries(self.group, (entry,))])
+            self._store.write([applied])
             if entry is not original:
                 return True
         return False
@@ -198,6 +200,8 @@ def _load(
 ) -> RestoredShard:
     group = base.group
     engine.create_group(group, _REPLICA, _SINGLE_VOTER)
+    # The state says that cold bodies have no local copy, but the restore has no other.
+    engine.keep_bodies(group)
     generation = engine.reserve_generation(group)
     engine.flush()
     sink = engine.receive(group, generation)

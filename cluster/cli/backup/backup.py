@@ -79,6 +79,13 @@ async def create(
     full: Annotated[
         bool, typer.Option("--full", help="Read all message bodies, not only new ones.")
     ] = False,
+    skip_lost_bodies: Annotated[
+        bool,
+        typer.Option(
+            "--skip-lost-bodies",
+            help="Omit the cold bodies of missing or damaged packs that cannot be repaired.",
+        ),
+    ] = False,
     rate: RateOption = 0,
     key_file: KeyFileOption = None,
     dry_run: DryRunOption = False,
@@ -105,7 +112,7 @@ async def create(
             session.print_result(line, {"shards": len(nodes.groups), "parent": parent}, dry=True)
             return
         backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
-        manifest = await _take_backup(session, nodes, backup_store, full, rate)
+        manifest = await _take_backup(session, nodes, backup_store, full, rate, skip_lost_bodies)
     session.print_result(_format_summary(manifest, len(nodes.groups)), _to_json(manifest))
 
 
@@ -327,7 +334,12 @@ def _find_parent_id(location: str, key_file: Path | None, cluster_id: str) -> st
 
 
 async def _take_backup(
-    session: CommandSession, nodes: BackupNodeClient, store: BackupStore, full: bool, rate: int
+    session: CommandSession,
+    nodes: BackupNodeClient,
+    store: BackupStore,
+    full: bool,
+    rate: int,
+    skip_lost: bool = False,
 ) -> BackupManifest:
     from mailraft.cluster.backup.create import create as create_backup
     from mailraft.cluster.backup.format.manifest import list_backups
@@ -340,6 +352,7 @@ async def _take_backup(
             store,
             settings=settings,
             full=full,
+            skip_lost=skip_lost,
             bytes_per_s=rate << 20,
             on_progress=bar.advance,
         )

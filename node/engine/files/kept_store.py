@@ -77,20 +77,20 @@ class KeptStore:
 class SalvageSource(SnapshotSource):
     """A snapshot source for a damaged store that skips unreadable message bodies.
 
-    `lost` counts the referenced bodies that could not be read.
+    `lost` counts the referenced bodies that could not be read and are not in cold storage.
     """
 
     def __init__(self, backend: Backend, state: GroupState) -> None:
         super().__init__(backend, state)
         self.lost = 0
-        (family, rows), _ = self._scans
+        (family, rows), _ = self.scans
         first = next(rows, None)
         # Nothing was applied, but a snapshot must still contain the applied position.
         if first is None:
             record = state.state_prefix + keys.SHARD_RECORD
             first = record, records.encode_applied(state.applied)
         # The bodies are read individually, because a scan would stop at the first corrupt one.
-        self._scans = (
+        self.scans = (
             (family, chain((first,), rows)),
             (BODY_FAMILY, self._bodies(backend, state)),
         )
@@ -115,7 +115,7 @@ class SalvageSource(SnapshotSource):
             encoded = _read(backend, key)
             if encoded is not None:
                 yield key, encoded
-            else:
+            elif backend.get(keys.STATE, prefix + keys.cold_body(*position)) is None:
                 self.lost += any(is_referred_to for _, is_referred_to in candidates)
 
 

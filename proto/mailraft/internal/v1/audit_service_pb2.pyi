@@ -55,6 +55,7 @@ class AuditBodiesResponse(_message.Message):
     ORPHAN_COUNT_FIELD_NUMBER: _builtins.int
     ORPHANS_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
+    COLD_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     """The replica's applied index when the audit started. Later entries are not checked."""
     stored: _builtins.int
@@ -77,6 +78,8 @@ class AuditBodiesResponse(_message.Message):
     """
     complete: _builtins.bool
     """True in the last response, after everything has been checked."""
+    cold: _builtins.int
+    """The number of bodies in cold storage, which need no local copy."""
     @_builtins.property
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.BodyPosition]: ...
     @_builtins.property
@@ -95,10 +98,11 @@ class AuditBodiesResponse(_message.Message):
         orphan_count: _builtins.int = ...,
         orphans: _abc.Iterable[_record_pb2.BodyPosition] | None = ...,
         complete: _builtins.bool = ...,
+        cold: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "complete", b"complete", "missing", b"missing", "missing_count", b"missing_count", "orphan_count", b"orphan_count", "orphans", b"orphans", "referenced", b"referenced", "references", b"references", "stored", b"stored", "stored_bytes", b"stored_bytes", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "cold", b"cold", "complete", b"complete", "missing", b"missing", "missing_count", b"missing_count", "orphan_count", b"orphan_count", "orphans", b"orphans", "referenced", b"referenced", "references", b"references", "stored", b"stored", "stored_bytes", b"stored_bytes", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -143,6 +147,7 @@ class ScrubResponse(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     REPAIRS_COMPLETED_FIELD_NUMBER: _builtins.int
     KEPT_COPIES_FIELD_NUMBER: _builtins.int
+    LOST_PACKS_FIELD_NUMBER: _builtins.int
     passes: _builtins.int
     """The number of scrub passes that have ended."""
     running: _builtins.bool
@@ -169,6 +174,10 @@ class ScrubResponse(_message.Message):
     def fetching(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def kept_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def lost_packs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Describes each missing or damaged pack that this node has found and that still holds bodies."""
+
     def __init__(
         self,
         *,
@@ -185,10 +194,11 @@ class ScrubResponse(_message.Message):
         damage: _builtins.str = ...,
         repairs_completed: _builtins.int = ...,
         kept_copies: _abc.Iterable[_builtins.str] | None = ...,
+        lost_packs: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun_ms", b"begun_ms", "completed_bytes", b"completed_bytes", "completed_ms", b"completed_ms", "damage", b"damage", "errors", b"errors", "fetching", b"fetching", "kept_copies", b"kept_copies", "passes", b"passes", "read_bytes", b"read_bytes", "repairing", b"repairing", "repairs_completed", b"repairs_completed", "running", b"running", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun_ms", b"begun_ms", "completed_bytes", b"completed_bytes", "completed_ms", b"completed_ms", "damage", b"damage", "errors", b"errors", "fetching", b"fetching", "kept_copies", b"kept_copies", "lost_packs", b"lost_packs", "passes", b"passes", "read_bytes", b"read_bytes", "repairing", b"repairing", "repairs_completed", b"repairs_completed", "running", b"running", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,7 +28,7 @@ from mailraft.internal.v1 import snapshot_pb2 as mailraft_dot_internal_dot_v1_do
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mailraft/internal/v1/backup_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\x1a!mailraft/internal/v1/record.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/options.proto\"L\n\x10ReadShardRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x62odies_above\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\"\xb9\x01\n\x11ReadShardResponse\x12\x35\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32$.mailraft.internal.v1.ReadShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"m\n\x0eReadShardBegin\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x1d\n\x15\x63onfiguration_version\x18\x05 \x01(\x04\"I\n\x0eReadLogRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\"\xa8\x01\n\x0fReadLogResponse\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x10\n\x08\x63omplete\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0b\n\x03gap\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\"8\n\x13ReadContentsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\"N\n\x14ReadContentsResponse\x12\x36\n\x08messages\x18\x01 \x03(\x0b\x32$.mailraft.internal.v1.MessageContent\"]\n\x0eMessageContent\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x10\n\x08\x65xpunged\x18\x03 \x01(\x08\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\"\x86\x02\n\x15\x43reateRestoredRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x03 \x01(\x04\x12\x16\n\x0equota_messages\x18\x04 \x01(\x04\x12\x33\n\nattributes\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.Attribute\x12\x1a\n\x12undelete_window_ms\x18\x06 \x01(\x04\x12\x15\n\rrestore_epoch\x18\x07 \x01(\r\x12\x19\n\x11last_uid_validity\x18\x08 \x01(\r\x12\x12\n\nrequest_id\x18\t \x01(\x0c\"\x18\n\x16\x43reateRestoredResponse\"<\n\nLogSegment\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.ShardLog\"\x8e\x01\n\x08ShardLog\x12\r\n\x05group\x18\x01 \x01(\r\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x1d\n\x15\x63onfiguration_version\x18\x04 \x01(\x04\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\x32\xd5\x03\n\rBackupService\x12m\n\tReadShard\x12&.mailraft.internal.v1.ReadShardRequest\x1a\'.mailraft.internal.v1.ReadShardResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12g\n\x07ReadLog\x12$.mailraft.internal.v1.ReadLogRequest\x1a%.mailraft.internal.v1.ReadLogResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12s\n\x0cReadContents\x12).mailraft.internal.v1.ReadContentsRequest\x1a*.mailraft.internal.v1.ReadContentsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12w\n\x0e\x43reateRestored\x12+.mailraft.internal.v1.CreateRestoredRequest\x1a,.mailraft.internal.v1.CreateRestoredResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mailraft/internal/v1/backup_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\x1a!mailraft/internal/v1/record.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/options.proto\"f\n\x10ReadShardRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x62odies_above\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x18\n\x10skip_lost_bodies\x18\x04 \x01(\x08\"\xb9\x01\n\x11ReadShardResponse\x12\x35\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32$.mailraft.internal.v1.ReadShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"m\n\x0eReadShardBegin\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x1d\n\x15\x63onfiguration_version\x18\x05 \x01(\x04\"I\n\x0eReadLogRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\"\xa8\x01\n\x0fReadLogResponse\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x10\n\x08\x63omplete\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0b\n\x03gap\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\"8\n\x13ReadContentsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\"N\n\x14ReadContentsResponse\x12\x36\n\x08messages\x18\x01 \x03(\x0b\x32$.mailraft.internal.v1.MessageContent\"]\n\x0eMessageContent\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x10\n\x08\x65xpunged\x18\x03 \x01(\x08\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\"\x86\x02\n\x15\x43reateRestoredRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x03 \x01(\x04\x12\x16\n\x0equota_messages\x18\x04 \x01(\x04\x12\x33\n\nattributes\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.Attribute\x12\x1a\n\x12undelete_window_ms\x18\x06 \x01(\x04\x12\x15\n\rrestore_epoch\x18\x07 \x01(\r\x12\x19\n\x11last_uid_validity\x18\x08 \x01(\r\x12\x12\n\nrequest_id\x18\t \x01(\x0c\"\x18\n\x16\x43reateRestoredResponse\"<\n\nLogSegment\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.ShardLog\"\x8e\x01\n\x08ShardLog\x12\r\n\x05group\x18\x01 \x01(\r\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x1d\n\x15\x63onfiguration_version\x18\x04 \x01(\x04\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\x32\xd5\x03\n\rBackupService\x12m\n\tReadShard\x12&.mailraft.internal.v1.ReadShardRequest\x1a\'.mailraft.internal.v1.ReadShardResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12g\n\x07ReadLog\x12$.mailraft.internal.v1.ReadLogRequest\x1a%.mailraft.internal.v1.ReadLogResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12s\n\x0cReadContents\x12).mailraft.internal.v1.ReadContentsRequest\x1a*.mailraft.internal.v1.ReadContentsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12w\n\x0e\x43reateRestored\x12+.mailraft.internal.v1.CreateRestoredRequest\x1a,.mailraft.internal.v1.CreateRestoredResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,29 +44,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPSERVICE'].methods_by_name['CreateRestored']._loaded_options = None
   _globals['_BACKUPSERVICE'].methods_by_name['CreateRestored']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
   _globals['_READSHARDREQUEST']._serialized_start=199
-  _globals['_READSHARDREQUEST']._serialized_end=275
-  _globals['_READSHARDRESPONSE']._serialized_start=278
-  _globals['_READSHARDRESPONSE']._serialized_end=463
-  _globals['_READSHARDBEGIN']._serialized_start=465
-  _globals['_READSHARDBEGIN']._serialized_end=574
-  _globals['_READLOGREQUEST']._serialized_start=576
-  _globals['_READLOGREQUEST']._serialized_end=649
-  _globals['_READLOGRESPONSE']._serialized_start=652
-  _globals['_READLOGRESPONSE']._serialized_end=820
-  _globals['_READCONTENTSREQUEST']._serialized_start=822
-  _globals['_READCONTENTSREQUEST']._serialized_end=878
-  _globals['_READCONTENTSRESPONSE']._serialized_start=880
-  _globals['_READCONTENTSRESPONSE']._serialized_end=958
-  _globals['_MESSAGECONTENT']._serialized_start=960
-  _globals['_MESSAGECONTENT']._serialized_end=1053
-  _globals['_CREATERESTOREDREQUEST']._serialized_start=1056
-  _globals['_CREATERESTOREDREQUEST']._serialized_end=1318
-  _globals['_CREATERESTOREDRESPONSE']._serialized_start=1320
-  _globals['_CREATERESTOREDRESPONSE']._serialized_end=1344
-  _globals['_LOGSEGMENT']._serialized_start=1346
-  _globals['_LOGSEGMENT']._serialized_end=1406
-  _globals['_SHARDLOG']._serialized_start=1409
-  _globals['_SHARDLOG']._serialized_end=1551
-  _globals['_BACKUPSERVICE']._serialized_start=1554
-  _globals['_BACKUPSERVICE']._serialized_end=2023
+  _globals['_READSHARDREQUEST']._serialized_end=301
+  _globals['_READSHARDRESPONSE']._serialized_start=304
+  _globals['_READSHARDRESPONSE']._serialized_end=489
+  _globals['_READSHARDBEGIN']._serialized_start=491
+  _globals['_READSHARDBEGIN']._serialized_end=600
+  _globals['_READLOGREQUEST']._serialized_start=602
+  _globals['_READLOGREQUEST']._serialized_end=675
+  _globals['_READLOGRESPONSE']._serialized_start=678
+  _globals['_READLOGRESPONSE']._serialized_end=846
+  _globals['_READCONTENTSREQUEST']._serialized_start=848
+  _globals['_READCONTENTSREQUEST']._serialized_end=904
+  _globals['_READCONTENTSRESPONSE']._serialized_start=906
+  _globals['_READCONTENTSRESPONSE']._serialized_end=984
+  _globals['_MESSAGECONTENT']._serialized_start=986
+  _globals['_MESSAGECONTENT']._serialized_end=1079
+  _globals['_CREATERESTOREDREQUEST']._serialized_start=1082
+  _globals['_CREATERESTOREDREQUEST']._serialized_end=1344
+  _globals['_CREATERESTOREDRESPONSE']._serialized_start=1346
+  _globals['_CREATERESTOREDRESPONSE']._serialized_end=1370
+  _globals['_LOGSEGMENT']._serialized_start=1372
+  _globals['_LOGSEGMENT']._serialized_end=1432
+  _globals['_SHARDLOG']._serialized_start=1435
+  _globals['_SHARDLOG']._serialized_end=1577
+  _globals['_BACKUPSERVICE']._serialized_start=1580
+  _globals['_BACKUPSERVICE']._serialized_end=2049
 # @@protoc_insertion_point(module_scope)

@@ -28,21 +28,25 @@ class ReadShardRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     BODIES_ABOVE_FIELD_NUMBER: _builtins.int
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    SKIP_LOST_BODIES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     bodies_above: _builtins.int
     """The bodies of log entries up to and including this index are not sent."""
     bytes_per_s: _builtins.int
     """The transfer rate, which is capped at the node's limit. 0 means the node's limit."""
+    skip_lost_bodies: _builtins.bool
+    """Omits the cold bodies of missing or damaged packs, instead of failing with DATA_LOSS."""
     def __init__(
         self,
         *,
         group: _builtins.int = ...,
         bodies_above: _builtins.int = ...,
         bytes_per_s: _builtins.int = ...,
+        skip_lost_bodies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies_above", b"bodies_above", "bytes_per_s", b"bytes_per_s", "group", b"group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies_above", b"bodies_above", "bytes_per_s", b"bytes_per_s", "group", b"group", "skip_lost_bodies", b"skip_lost_bodies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,7 +66,7 @@ class BackupServiceServicer:
     def ReadShard(self, request, context):
         """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
         includes every write that was acknowledged before the call. The rate is limited, and a node
-        serves one such call at a time.
+        serves one such call at a time. Cold bodies are read from the bucket and sent like local ones.
 
         Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
         the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.

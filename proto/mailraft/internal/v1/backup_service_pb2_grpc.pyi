@@ -38,7 +38,7 @@ class BackupServiceStub:
     ReadShard: _grpc.UnaryStreamMultiCallable[_backup_service_pb2.ReadShardRequest, _backup_service_pb2.ReadShardResponse]
     """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
     includes every write that was acknowledged before the call. The rate is limited, and a node
-    serves one such call at a time.
+    serves one such call at a time. Cold bodies are read from the bucket and sent like local ones.
 
     Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
     the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.
@@ -66,7 +66,7 @@ class BackupServiceAsyncStub(BackupServiceStub):
     ReadShard: _aio.UnaryStreamMultiCallable[_backup_service_pb2.ReadShardRequest, _backup_service_pb2.ReadShardResponse]  # type: ignore[assignment]
     """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
     includes every write that was acknowledged before the call. The rate is limited, and a node
-    serves one such call at a time.
+    serves one such call at a time. Cold bodies are read from the bucket and sent like local ones.
 
     Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
     the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.
@@ -97,7 +97,7 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_backup_service_pb2.ReadShardResponse], _abc.AsyncIterator[_backup_service_pb2.ReadShardResponse]]:
         """Streams a snapshot of the shard at one applied index while writes continue. The snapshot
         includes every write that was acknowledged before the call. The rate is limited, and a node
-        serves one such call at a time.
+        serves one such call at a time. Cold bodies are read from the bucket and sent like local ones.
 
         Errors: RESOURCE_EXHAUSTED if another call is running, NOT_FOUND if the node has no replica of
         the shard, UNAVAILABLE if there is no quorum, DATA_LOSS if the stored data cannot be read.
