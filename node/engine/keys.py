@@ -532,6 +532,17 @@ def parse_pack(key: bytes) -> bytes:
     return key[len(PACKS[0]) :][:16]
 
 
+def abandoned_pack(pack_id: bytes) -> bytes:
+    """Return the key that records the death of a pack whose upload may still complete.
+
+    The value is empty.
+    """
+    return COLD_SHARD + b"\x01" + pack_id
+
+
+ABANDONED_PACKS = (abandoned_pack(b""), COLD_SHARD + b"\x02")
+
+
 def pack_member(pack_id: bytes, index: int, ordinal: int) -> bytes:
     """Return the key that lists a cold body as located in a pack. The value is empty."""
     return PACK_MEMBERS[0] + pack_id + _POSITION.pack(index, ordinal)

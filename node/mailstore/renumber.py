@@ -15,6 +15,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Effect, Put, View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.cold import forced_recovery
 
 # Upper bounds on the values that one mailbox or one account can have assigned in lost log entries.
 UIDS_LOST_MAX = 1 << 20
@@ -27,9 +28,10 @@ def compute_effects(view: View, floor: int) -> tuple[Effect, ...]:
 
     MODSEQs and message numbers are raised to `floor`, which the lost entries cannot have reached.
     UIDs and mailbox numbers have only 32 bits, so they are raised by the number of values that may
-    have been lost.
+    have been lost. The writes also end the current history of the shard's cold storage.
     """
-    return tuple(Put(key, value) for key, value in _renumber_rows(view, floor))
+    counters = (Put(key, value) for key, value in _renumber_rows(view, floor))
+    return (*counters, *forced_recovery.end_history(view))
 
 
 def _renumber_rows(view: View, floor: int) -> Iterator[tuple[bytes, bytes]]:

@@ -47,8 +47,8 @@ def _register_pack(context: CommandContext, command: cold_pb2.RegisterPack) -> c
     _check_id(command.pack)
     if not command.prefix:
         raise bad_field_error("prefix: must not be empty")
-    if txn.get(keys.pack(command.pack)) is not None:
-        raise _state_error(f"pack {command.pack.hex()} is already registered")
+    if txn.get_many([keys.pack(command.pack), keys.abandoned_pack(command.pack)]) != [None, None]:
+        raise _state_error(f"pack {command.pack.hex()} was registered before")
     shard = packs.edit_shard(txn)
     # The ID of the first pack supplies the randomness that a state machine cannot generate.
     shard.directory = shard.directory or f"{command.prefix}/{command.pack.hex()}"
@@ -157,6 +157,9 @@ def _forget_packs(context: CommandContext, command: cold_pb2.ForgetPacks) -> col
             shard.pack_bytes -= pack.size_bytes
             shard.dead_packs -= 1
             shard.dead_pack_bytes -= pack.size_bytes
+            if not pack.size_bytes and not pack.keep_object:
+                txn.put(keys.abandoned_pack(pack_id), b"")
+                shard.abandoned_packs += 1
             count += 1
     return cold_pb2.ColdOutcome(count=count)
 

@@ -1,7 +1,7 @@
 """The names of a shard's objects in the bucket.
 
-    CLUSTER/SHARD/ID/HISTORY/PACK              a pack
-    CLUSTER/SHARD/ID/fences/RECOVERIES-HISTORY the marker of a forced recovery
+    CLUSTER/SHARD/ID/HISTORY/PACK    a pack
+    CLUSTER/SHARD/ID/fences/HISTORY  the marker of a history that began with a forced recovery
 
 ID, HISTORY and PACK are random and written in hexadecimal.
 """
@@ -43,6 +43,6 @@ def fence_directory(shard: cold_pb2.ColdShardRecord) -> str:
     return f"{shard.directory}/fences"
 
 
-def fence_name(shard: cold_pb2.ColdShardRecord) -> str:
-    """Return the name of the marker that stops deletions by the shard's earlier histories."""
-    return f"{fence_directory(shard)}/{shard.recoveries}-{shard.history.hex()}"
+def fence_name(shard: cold_pb2.ColdShardRecord, history: bytes) -> str:
+    """Return the name of the marker with which a history stops deletions by other histories."""
+    return f"{fence_directory(shard)}/{history.hex()}"

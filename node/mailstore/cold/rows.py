@@ -29,6 +29,11 @@ def read_pack(view: View, pack: bytes) -> cold_pb2.PackRecord | None:
     return None if stored is None else cold_pb2.PackRecord.FromString(stored)
 
 
+def is_abandoned(view: View, pack: bytes) -> bool:
+    """Return whether a pack died and was forgotten before its upload was known to be complete."""
+    return view.get(keys.abandoned_pack(pack)) is not None
+
+
 def scan_bodies(
     view: View, start: Position = (0, 0)
 ) -> Iterator[tuple[Position, cold_pb2.ColdBodyRecord]]:

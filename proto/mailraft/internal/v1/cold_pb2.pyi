@@ -156,7 +156,7 @@ class ColdShardRecord(_message.Message):
     FORMAT_FIELD_NUMBER: _builtins.int
     DIRECTORY_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
-    RECOVERIES_FIELD_NUMBER: _builtins.int
+    EARLIER_HISTORIES_FIELD_NUMBER: _builtins.int
     BODIES_FIELD_NUMBER: _builtins.int
     BODY_BYTES_FIELD_NUMBER: _builtins.int
     SUMMARY_BYTES_FIELD_NUMBER: _builtins.int
@@ -165,6 +165,7 @@ class ColdShardRecord(_message.Message):
     DEAD_PACKS_FIELD_NUMBER: _builtins.int
     DEAD_PACK_BYTES_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
+    ABANDONED_PACKS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     directory: _builtins.str
     """The directory of all objects of the shard. It ends with a random ID, so that it differs from
@@ -172,8 +173,6 @@ class ColdShardRecord(_message.Message):
     """
     history: _builtins.bytes
     """A random ID that names the subdirectory for new packs. A forced recovery clears it."""
-    recoveries: _builtins.int
-    """The number of forced recoveries since the directory was chosen."""
     bodies: _builtins.int
     """The number of cold bodies, their total length, and the total length of their summaries."""
     body_bytes: _builtins.int
@@ -183,6 +182,12 @@ class ColdShardRecord(_message.Message):
     pack_bytes: _builtins.int
     dead_packs: _builtins.int
     dead_pack_bytes: _builtins.int
+    abandoned_packs: _builtins.int
+    """The number of abandoned_pack rows."""
+    @_builtins.property
+    def earlier_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The IDs that forced recoveries have cleared, oldest first."""
+
     @_builtins.property
     def progress(self) -> Global___MoveProgress: ...
     def __init__(
@@ -191,7 +196,7 @@ class ColdShardRecord(_message.Message):
         format: _builtins.int = ...,
         directory: _builtins.str = ...,
         history: _builtins.bytes = ...,
-        recoveries: _builtins.int = ...,
+        earlier_histories: _abc.Iterable[_builtins.bytes] | None = ...,
         bodies: _builtins.int = ...,
         body_bytes: _builtins.int = ...,
         summary_bytes: _builtins.int = ...,
@@ -200,10 +205,11 @@ class ColdShardRecord(_message.Message):
         dead_packs: _builtins.int = ...,
         dead_pack_bytes: _builtins.int = ...,
         progress: Global___MoveProgress | None = ...,
+        abandoned_packs: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies", b"bodies", "body_bytes", b"body_bytes", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "format", b"format", "history", b"history", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "recoveries", b"recoveries", "summary_bytes", b"summary_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_packs", b"abandoned_packs", "bodies", b"bodies", "body_bytes", b"body_bytes", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "earlier_histories", b"earlier_histories", "format", b"format", "history", b"history", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "summary_bytes", b"summary_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -441,7 +447,10 @@ Global___SealPacks: _TypeAlias = SealPacks  # noqa: Y015
 
 @_typing.final
 class ForgetPacks(_message.Message):
-    """Removes the records of dead packs after their objects were deleted. Other packs are skipped."""
+    """Removes the records of dead packs after their objects were deleted. Other packs are skipped.
+    A pack that never received a MoveBodies command leaves an abandoned_pack row, because its upload
+    may still be in progress.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,0 +1,43 @@
+"""Stops the deletion of packs when two histories of a shard share a directory in the bucket.
+
+After a forced recovery, the lost majority may still run. It would repack bodies and delete packs
+that the recovered shard needs. The recovered shard therefore writes a marker, and no history
+deletes anything while it sees a marker that is neither its own nor that of a predecessor. Both
+functions block and raise BucketError.
+"""
+
+from __future__ import annotations
+
+from mailraft.internal.v1 import cold_pb2
+from mailraft.node.mailstore.cold import names
+from mailraft.wire.object_storage import Bucket, BucketError
+
+_MARKER_TEXT = (
+    b"mailraft wrote this marker after `unsafe recover`. It stops the replicas that the recovery "
+    b"left out from deleting packs.\n"
+)
+
+
+class FencedError(BucketError):
+    """Another history of the shard uses the same packs, so none may be deleted."""
+
+
+def write_marker(bucket: Bucket, shard: cold_pb2.ColdShardRecord) -> None:
+    """Write the marker of the shard's current history."""
+    bucket.put(names.fence_name(shard, shard.history), _MARKER_TEXT)
+
+
+def check(bucket: Bucket, shard: cold_pb2.ColdShardRecord) -> None:
+    """Raise FencedError if the bucket has the marker of a history that the shard does not know.
+
+    Choose the objects to delete before this call. A pack that dies after a successful check may
+    die after the marker was written.
+    """
+    known = {names.fence_name(shard, each) for each in (*shard.earlier_histories, shard.history)}
+    for name, _ in bucket.list(names.fence_directory(shard)):
+        if name not in known:
+            raise FencedError(
+                "no pack is deleted, because `unsafe recover` has created another copy of this "
+                "shard that uses the same packs; once the nodes of the unwanted copy are stopped "
+                f"for good, delete {name} in {bucket.url}"
+            )

@@ -1,0 +1,64 @@
+"""Lists the packs of a shard in the bucket, and deletes them. No other module deletes a pack."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+
+from mailraft.node.cold import fence
+from mailraft.node.cold.session import COMMAND_DEADLINE_S, LeaderSession
+from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore.cold import names, rows
+from mailraft.v1 import common_pb2
+
+log = logging.getLogger(__name__)
+
+_LOOKUPS_PER_SLICE = 256
+
+
+async def find_packs(session: LeaderSession, select: Callable[[View, bytes], bool]) -> list[str]:
+    """Return the names of the shard's packs in the bucket for whose IDs `select` returns True.
+
+    `select` receives a view that is newer than the listing. It therefore contains the registration
+    of every listed pack that this history has registered. Raises BucketError or MailraftError.
+    """
+    shard, context = rows.read_shard(session.view), session.context
+    if shard is None or not shard.directory:
+        return []
+    bucket = (await session.open_bucket()).bucket
+    listed = await context.run_in_thread(bucket.list, shard.directory)
+    deadline_s = context.now_s() + COMMAND_DEADLINE_S
+    await session.replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=deadline_s)
+    selected: list[str] = []
+    for number, (name, _) in enumerate(listed, 1):
+        pack_id = names.parse_pack_name(name)
+        if pack_id is not None and select(session.view, pack_id):
+            selected.append(name)
+        if not number % _LOOKUPS_PER_SLICE:
+            await asyncio.sleep(0)
+    return selected
+
+
+async def find_unknown_packs(session: LeaderSession) -> list[str]:
+    """Return the names of the packs in the shard's directory that have no record.
+
+    After a forced recovery, such a pack may hold the only copy of bodies whose recorded pack is
+    missing. Delete it only at an operator's request, and after every cold body was verified.
+    """
+    return await find_packs(session, lambda view, pack_id: rows.read_pack(view, pack_id) is None)
+
+
+async def delete(session: LeaderSession, object_names: Sequence[str], event: str) -> None:
+    """Delete packs, unless another history has fenced this one. Raises BucketError.
+
+    `event` is the label under which the packs are counted.
+    """
+    shard, context = rows.read_shard(session.view), session.context
+    if shard is None or not object_names:
+        return
+    bucket = (await session.open_bucket()).bucket
+    await context.run_in_thread(fence.check, bucket, shard)
+    await context.run_in_thread(bucket.delete, object_names)
+    context.metrics.packs.labels(event).inc(len(object_names))
+    log.info("shard %d: %s %d packs in cold storage", session.group, event, len(object_names))
