@@ -8,16 +8,12 @@ from __future__ import annotations
 
 import configparser
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 # Ignoring one of these would silently use an identity other than the one in the profile.
-_UNSUPPORTED_SETTINGS = ("role_arn", "credential_process", "sso_session", "sso_start_url")
-_ROLE_VARIABLES = (
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-)
+_UNSUPPORTED_SETTINGS = ("role_arn", "sso_session", "sso_start_url", "login_session")
+_KEY_SETTINGS = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
 
 
 class AwsConfigError(Exception):
@@ -26,7 +22,7 @@ class AwsConfigError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class AwsConfig:
-    """The settings for S3. Without an access key, the role of the container or machine is used."""
+    """The settings for S3. Without any credentials, the container's or machine's role is used."""
 
     region: str = ""
     endpoint: str = ""
@@ -34,6 +30,11 @@ class AwsConfig:
     access_key_id: str = ""
     secret_access_key: str = field(default="", repr=False)
     session_token: str = field(default="", repr=False)
+    credential_process: str = field(default="", repr=False)
+    web_identity_token_file: str = ""
+    role_arn: str = ""  # The role that is assumed with the web identity token.
+    role_session_name: str = ""
+    sts_endpoint: str = ""
 
 
 def load_aws_config(environment: Mapping[str, str]) -> AwsConfig:
@@ -43,42 +44,88 @@ def load_aws_config(environment: Mapping[str, str]) -> AwsConfig:
     def find(setting: str, *variables: str) -> str:
         return next(filter(None, map(environment.get, variables)), profile.get(setting, ""))
 
-    # The parts of a credential must come from one source.
-    names = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
-    key_id, secret, token = (environment.get(name.upper(), "") for name in names)
-    if not key_id and not secret:
-        if unsupported := [name for name in _UNSUPPORTED_SETTINGS if name in profile]:
-            raise AwsConfigError(
-                f"the AWS profile uses {unsupported[0]}, which is not supported; export its "
-                "credentials with: aws configure export-credentials --format env"
-            )
-        key_id, secret, token = (profile.get(name, "") for name in names)
-    if bool(key_id) != bool(secret):
-        raise AwsConfigError("the AWS access key ID and secret access key must both be set")
-    is_metadata_disabled = environment.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
-    if not key_id and is_metadata_disabled and not any(map(environment.get, _ROLE_VARIABLES)):
-        raise AwsConfigError("no AWS credentials were found in the environment or in a profile")
     endpoint = find("endpoint_url", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
     if endpoint and not endpoint.startswith(("http://", "https://")):
         raise AwsConfigError(f"the S3 endpoint {endpoint!r} must begin with https:// or http://")
-    return AwsConfig(
+    return replace(
+        _find_credentials(environment, profile),
         region=find("region", "AWS_REGION", "AWS_DEFAULT_REGION"),
         endpoint=endpoint,
         ca_bundle=find("ca_bundle", "AWS_CA_BUNDLE"),
-        access_key_id=key_id,
-        secret_access_key=secret,
-        session_token=token,
     )
 
 
+def _find_credentials(environment: Mapping[str, str], profile: Mapping[str, str]) -> AwsConfig:
+    """Return the credentials of the first source that has any, in the order of the AWS tools."""
+
+    def find(setting: str) -> str:
+        return environment.get(f"AWS_{setting.upper()}") or profile.get(setting, "")
+
+    # The parts of an access key must come from one source.
+    key_id, secret, token = (environment.get(name.upper(), "") for name in _KEY_SETTINGS)
+    if not key_id and not secret:
+        _check_supported(environment, profile)
+        if token_file := find("web_identity_token_file"):
+            if not find("role_arn"):
+                raise AwsConfigError("a web identity token file needs AWS_ROLE_ARN or role_arn")
+            return AwsConfig(
+                web_identity_token_file=token_file,
+                role_arn=find("role_arn"),
+                role_session_name=find("role_session_name"),
+                sts_endpoint=environment.get("AWS_ENDPOINT_URL_STS")
+                or environment.get("AWS_ENDPOINT_URL", ""),
+            )
+        if profile.get("credential_process"):
+            return AwsConfig(credential_process=profile["credential_process"])
+        key_id, secret, token = (profile.get(name, "") for name in _KEY_SETTINGS)
+    if bool(key_id) != bool(secret):
+        raise AwsConfigError("the AWS access key ID and secret access key must both be set")
+    if not key_id:
+        _check_role_source(environment)
+    return AwsConfig(access_key_id=key_id, secret_access_key=secret, session_token=token)
+
+
+def _check_supported(environment: Mapping[str, str], profile: Mapping[str, str]) -> None:
+    for setting in _UNSUPPORTED_SETTINGS:
+        is_web_identity = setting == "role_arn" and "web_identity_token_file" in profile
+        if setting in profile and not is_web_identity:
+            name = _get_profile_name(environment)
+            raise AwsConfigError(
+                f"the AWS profile {name!r} uses {setting}, which is not supported; use another "
+                "profile with this setting: credential_process = aws configure "
+                f"export-credentials --profile {name}"
+            )
+
+
+def _check_role_source(environment: Mapping[str, str]) -> None:
+    """Raise AwsConfigError unless obstore will use the role that the AWS tools would use."""
+    if environment.get("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"):
+        return
+    if environment.get("AWS_CONTAINER_CREDENTIALS_FULL_URI"):
+        # Without the file, obstore would ignore the URI and use the role of the machine.
+        if not environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"):
+            raise AwsConfigError(
+                "AWS_CONTAINER_CREDENTIALS_FULL_URI is supported only together with "
+                "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"
+            )
+    elif environment.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true":
+        raise AwsConfigError("no AWS credentials were found in the environment or in a profile")
+
+
+def _get_profile_name(environment: Mapping[str, str]) -> str:
+    return environment.get("AWS_PROFILE") or environment.get("AWS_DEFAULT_PROFILE") or "default"
+
+
 def _load_profile(environment: Mapping[str, str]) -> dict[str, str]:
-    name = environment.get("AWS_PROFILE") or "default"
+    name = _get_profile_name(environment)
     config = _read_sections(environment, "AWS_CONFIG_FILE", "config")
     credentials = _read_sections(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials")
     section = "default" if name == "default" and name in config else f"profile {name}"
     if name != "default" and section not in config and name not in credentials:
         raise AwsConfigError(f"the AWS profile {name!r} does not exist")
     profile = config.get(section, {}) | credentials.get(name, {})
+    if "aws_access_key_id" in credentials.get(name, {}):
+        profile.pop("credential_process", None)  # It overrides only the keys of the config file.
     # A `services` section holds the endpoint of each service as an indented block.
     for line in config.get(f"services {profile.get('services')}", {}).get("s3", "").splitlines():
         setting, _, value = line.partition("=")
@@ -99,7 +146,7 @@ def _read_sections(
         return {}
     except OSError as error:
         # A service often cannot enter its home directory, and has its settings in the environment.
-        if environment.get(variable) or environment.get("AWS_PROFILE"):
+        if environment.get(variable) or _get_profile_name(environment) != "default":
             raise AwsConfigError(f"cannot read {path}: {error.strerror}") from None
         return {}
     except (configparser.Error, UnicodeDecodeError):

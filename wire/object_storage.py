@@ -16,7 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from mailraft.wire.aws_config import AwsConfig
+from mailraft.wire.aws_config import AwsConfig, AwsConfigError
+from mailraft.wire.credential_process import CredentialProcess, ProcessCredentials
 
 T = TypeVar("T")
 
@@ -27,7 +28,8 @@ RETRY_S_MAX = 60.0
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.1, 5.0
 _DELETE_BATCH = 1000  # This is the limit of DeleteObjects.
 _URL = re.compile(r"s3://([A-Za-z0-9][\w.-]*)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
-_NETWORK_CAUSE = re.compile(r"InvalidCertificate|dns error|Connection re\w+|TimedOut")
+_NETWORK_CAUSE = re.compile(r"dns error|Connection re\w+|TimedOut")
+_CERTIFICATE_CAUSE = re.compile(r"InvalidCertificate\W+(\w+)")
 _TEMPORARY_CODES = ("RequestTimeout", "SlowDown", "OperationAborted", "IncompleteBody")
 
 
@@ -114,11 +116,20 @@ class S3Bucket:
         self.url = url
         self._retries_once = timeout_s is not None
         self._has_access_key = bool(config.access_key_id)
+        command = config.credential_process
+        self._process = CredentialProcess(command) if command else None
+        self._process_credentials: ProcessCredentials | None = None
         self._errors = (BaseError, FileNotFoundError)
         bucket, prefix = parse_url(url)
         settings: dict[str, Any] = {
             "region": config.region,
             "endpoint": config.endpoint,
+            # Otherwise the variable of this name would override the endpoint.
+            "aws_endpoint_url_s3": config.endpoint,
+            "web_identity_token_file": config.web_identity_token_file,
+            "role_arn": config.role_arn,
+            "role_session_name": config.role_session_name,
+            "endpoint_url_sts": config.sts_endpoint,
             "access_key_id": config.access_key_id,
             "secret_access_key": config.secret_access_key,
             "session_token": config.session_token,
@@ -129,18 +140,25 @@ class S3Bucket:
             "timeout": timedelta(seconds=timeout_s or REQUEST_TIMEOUT_S),
         }
         if config.ca_bundle:
-            client["root_certificate"] = Path(config.ca_bundle).read_bytes()
-        try:
-            self._store = S3Store(
-                bucket,
-                prefix=prefix or None,
-                client_options=client,
-                # obstore would not repeat a conditional write, so all retries are made here.
-                retry_config={"max_retries": 0},
-                **{name: value for name, value in settings.items() if value},
-            )
-        except BaseError as error:
-            raise BucketError(f"{url}: {_summarize(error)}") from error
+            client["root_certificate"] = _read_file(config.ca_bundle, "CA bundle")
+        if config.web_identity_token_file:  # obstore would report this as a temporary failure.
+            _read_file(config.web_identity_token_file, "web identity token file")
+
+        def create_store(**credentials: str) -> S3Store:
+            try:
+                return S3Store(
+                    bucket,
+                    prefix=prefix or None,
+                    client_options=client,
+                    # obstore would not repeat a conditional write, so all retries are made here.
+                    retry_config={"max_retries": 0},
+                    **{name: value for name, value in (settings | credentials).items() if value},
+                )
+            except BaseError as error:
+                raise BucketError(f"{url}: {_summarize(error)}") from error
+
+        self._create_store = create_store
+        self._store = create_store()
 
     def get(self, name: str, size_bytes: int | None = None) -> StoredObject:
         def read() -> StoredObject:
@@ -199,6 +217,7 @@ class S3Bucket:
         deadline_s, backoff_s = time.monotonic() + RETRY_S_MAX, BACKOFF_S_MIN
         is_first = True
         while True:
+            self._renew_credentials()
             try:
                 return request()
             except self._errors as cause:
@@ -209,6 +228,22 @@ class S3Bucket:
                     raise error from cause
             time.sleep(random.uniform(backoff_s / 2, backoff_s))
             backoff_s, is_first = min(2 * backoff_s, BACKOFF_S_MAX), False
+
+    def _renew_credentials(self) -> None:
+        """Replace the client if the profile's credential_process has supplied new credentials."""
+        if self._process is None:
+            return
+        try:
+            current = self._process.get()
+        except AwsConfigError as error:
+            raise BucketDeniedError(f"{self.url}: {error}") from None
+        if current != self._process_credentials:
+            self._store = self._create_store(
+                access_key_id=current.access_key_id,
+                secret_access_key=current.secret_access_key,
+                session_token=current.session_token,
+            )
+            self._process_credentials = current
 
     def _classify(self, error: Exception) -> BucketError:
         """Translate an error by its text, because obstore has one type for most failures."""
@@ -228,12 +263,29 @@ class S3Bucket:
             )
         if status in (401, 403) or "AccessDenied" in text or "ExpiredToken" in text:
             return BucketDeniedError(message)
-        if "redirect" in text.lower():
-            return BucketError(f"{self.url}: the bucket is in another region; set AWS_REGION")
+        if cause := _explain_misconfiguration(text):
+            return BucketError(f"{self.url}: {cause}")
         is_temporary = status in (0, 408, 409, 429) or (status >= 500 and status != 501)
         if is_temporary or any(f"<Code>{code}<" in text for code in _TEMPORARY_CODES):
             return BucketUnavailableError(message)
         return BucketError(message)
+
+
+def _explain_misconfiguration(text: str) -> str:
+    """Return the wrong setting that an error of obstore points to, or "" if there is none."""
+    if cause := _CERTIFICATE_CAUSE.search(text):
+        return (
+            f"the server's TLS certificate was rejected ({cause[1]}); check the endpoint's host "
+            "name, and set AWS_CA_BUNDLE if a private CA has issued the certificate"
+        )
+    return "the bucket is in another region; set AWS_REGION" if "redirect" in text.lower() else ""
+
+
+def _read_file(path: str, description: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise BucketError(f"cannot read the {description} {path}: {error.strerror}") from None
 
 
 def _summarize(error: Exception) -> str:

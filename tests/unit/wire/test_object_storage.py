@@ -160,7 +160,13 @@ def test_the_sources_of_the_configuration(tmp_path: Path) -> None:
     ) == AwsConfig("r2", "http://127.0.0.1:1", "", "e", "f")
     for variables, cause in (
         ({"AWS_PROFILE": "typo"}, "does not exist"),
-        ({"AWS_PROFILE": "role"}, "role_arn"),
+        ({"AWS_PROFILE": "role"}, "profile 'role' uses role_arn"),
+        ({"AWS_DEFAULT_PROFILE": "typo"}, "does not exist"),
+        ({"AWS_WEB_IDENTITY_TOKEN_FILE": "token"}, "needs AWS_ROLE_ARN"),
+        (
+            {"HOME": str(tmp_path / "none"), "AWS_CONTAINER_CREDENTIALS_FULL_URI": "http://[::1]"},
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+        ),
         ({"AWS_ACCESS_KEY_ID": "e"}, "must both be set"),
         ({"AWS_ENDPOINT_URL": "localhost"}, "must begin with"),
         ({"HOME": str(tmp_path / "none"), "AWS_EC2_METADATA_DISABLED": "true"}, "no AWS cred"),
