@@ -34,6 +34,8 @@ from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
 from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.cold.access import ColdAccess, ColdOptions
+from mailraft.node.cold.settings import ColdSettings
+from mailraft.node.cold.tasks import ColdTasks
 from mailraft.node.common.interfaces import (
     MAP_FILE,
     META_GROUP,
@@ -84,6 +86,7 @@ from mailraft.node.runtime.witness_disk import check_witness_space, compact_disc
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService
 from mailraft.node.services.reading import pages
+from mailraft.node.services.reading.local_summary import summarize_blob
 from mailraft.node.services.reparse import Reparser
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import bodies, errors, feature_levels
@@ -232,6 +235,8 @@ class NodeServer:
             self._scrub = self._new_scrub(files)
             self.search_index = self._new_search_index(metrics)
             resources.callback(self.search_index.close)
+            self.cold = self._new_cold_tasks(metrics)
+            resources.callback(self.cold.close)
             self._cleanups.callback(resources.pop_all().close)
 
     def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
@@ -241,6 +246,22 @@ class NodeServer:
         )
         self._space.on_update = index.on_disk_space
         return index
+
+    def _new_cold_tasks(self, metrics: NodeMetrics) -> ColdTasks:
+        return ColdTasks(
+            self.cluster,
+            self._runtime,
+            self.cold_access,
+            channels=self._channels,
+            reserve=self._options.reserve,
+            metrics=metrics.cold,
+            replicas=self.replicas,
+            maintained=self._replicas_to_maintain,
+            settings=lambda: ColdSettings.from_policy(self.policy()),
+            stamp_ms=self.stamp_ms,
+            summarize=summarize_blob,
+            report_damage=self._repairs.report_damage,
+        )
 
     def _new_scrub(self, files: FileDamageHandler) -> Scrub:
         options, replicas = self._options, self._runtime.replicas
@@ -327,6 +348,9 @@ class NodeServer:
         )
         self._start_task(housekeeper.run(sleep), "housekeeper")
         self._start_task(self._derive_again.run(sleep), "derive again")
+        if self.cold_access.is_configured:
+            self._start_task(self.cold.scheduler.run(sleep), "cold storage")
+            self._start_task(self.cold.reclaimer.run(sleep), "cold disk space")
         return f"{options.listen_address.rpartition(':')[0]}:{port}"
 
     async def stop(self, grace_s: float) -> None:

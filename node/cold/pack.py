@@ -1,4 +1,4 @@
-"""The format and the name of a pack, which is one object that holds many cold bodies.
+"""The format of a pack, which is one object that holds many cold bodies.
 
 A pack is encrypted as a whole with mailraft.wire.encryption, under its own name. Its plaintext has
 this layout, with big-endian integers:
@@ -15,7 +15,6 @@ they process a whole pack, so a node calls them in a thread.
 from __future__ import annotations
 
 import hashlib
-import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -24,10 +23,8 @@ from typing import NamedTuple
 from mailraft.wire.encryption import HEADER_BYTES, DecryptionError, KeyRing
 
 MAGIC, FORMAT = b"mailraft-pack", 1
-PACK_ID_BYTES = 16
 _HEADER = struct.Struct(f">{len(MAGIC)}sBI")
 _ENTRY = struct.Struct(">QII32s")
-_PACK_NAME = re.compile(rf".+/packs/([0-9a-f]{{{2 * PACK_ID_BYTES}}})")
 
 
 class PackDamagedError(Exception):
@@ -66,22 +63,6 @@ class BuiltPack:
     @property
     def encryption_header(self) -> bytes:
         return self.data[:HEADER_BYTES]
-
-
-def format_pack_directory(cluster_id: str, group: int) -> str:
-    """Return the directory of the bucket that holds the packs of a shard and nothing else."""
-    return f"{cluster_id}/shard-{group}/packs"
-
-
-def format_pack_name(cluster_id: str, group: int, pack_id: bytes) -> str:
-    """Return the name of a pack's object, which its encryption also authenticates."""
-    return f"{format_pack_directory(cluster_id, group)}/{pack_id.hex()}"
-
-
-def parse_pack_name(name: str) -> bytes | None:
-    """Return the pack id in the name of an object, or None if it is not the name of a pack."""
-    match = _PACK_NAME.fullmatch(name)
-    return bytes.fromhex(match[1]) if match else None
 
 
 def build_pack(keys: KeyRing, name: str, bodies: Sequence[PackBody]) -> BuiltPack:

@@ -178,6 +178,8 @@ def _recall_bodies(context: CommandContext, command: cold_pb2.RecallBodies) -> c
             count += 1
         # No reader can know the position of the carried copy, so it needs no grace period.
         txn.delete_body(context.entry_index, carried)
+    if txn.get(keys.COLD_SHARD) is not None:
+        packs.edit_shard(txn).recall_index = context.entry_index
     if count:
         packs.edit_shard(txn).progress.ClearField("cursor")
     return cold_pb2.ColdOutcome(count=count)

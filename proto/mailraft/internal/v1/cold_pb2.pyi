@@ -166,6 +166,7 @@ class ColdShardRecord(_message.Message):
     DEAD_PACK_BYTES_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     ABANDONED_PACKS_FIELD_NUMBER: _builtins.int
+    RECALL_INDEX_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     directory: _builtins.str
     """The directory of all objects of the shard. It ends with a random ID, so that it differs from
@@ -184,6 +185,8 @@ class ColdShardRecord(_message.Message):
     dead_pack_bytes: _builtins.int
     abandoned_packs: _builtins.int
     """The number of abandoned_pack rows."""
+    recall_index: _builtins.int
+    """The last log entry that carried recalled bodies. Replicas compact their logs through it."""
     @_builtins.property
     def earlier_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The IDs that forced recoveries have cleared, oldest first."""
@@ -206,10 +209,11 @@ class ColdShardRecord(_message.Message):
         dead_pack_bytes: _builtins.int = ...,
         progress: Global___MoveProgress | None = ...,
         abandoned_packs: _builtins.int = ...,
+        recall_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_packs", b"abandoned_packs", "bodies", b"bodies", "body_bytes", b"body_bytes", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "earlier_histories", b"earlier_histories", "format", b"format", "history", b"history", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "summary_bytes", b"summary_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_packs", b"abandoned_packs", "bodies", b"bodies", "body_bytes", b"body_bytes", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "earlier_histories", b"earlier_histories", "format", b"format", "history", b"history", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "recall_index", b"recall_index", "summary_bytes", b"summary_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -225,6 +229,14 @@ class MoveProgress(_message.Message):
 
     CURSOR_FIELD_NUMBER: _builtins.int
     MARKS_FIELD_NUMBER: _builtins.int
+    IS_SURVEYED_FIELD_NUMBER: _builtins.int
+    RETRY_INDEX_FIELD_NUMBER: _builtins.int
+    RETRY_MS_FIELD_NUMBER: _builtins.int
+    is_surveyed: _builtins.bool
+    """True if the marks also date the mail that was stored while moving was disabled."""
+    retry_index: _builtins.int
+    """At `retry_ms`, the cursor returns to the first entry with a skipped body. 0 if there is none."""
+    retry_ms: _builtins.int
     @_builtins.property
     def cursor(self) -> _record_pb2.BodyPosition:
         """The bodies before this position have been examined."""
@@ -236,10 +248,13 @@ class MoveProgress(_message.Message):
         *,
         cursor: _record_pb2.BodyPosition | None = ...,
         marks: _abc.Iterable[Global___TimeMark] | None = ...,
+        is_surveyed: _builtins.bool = ...,
+        retry_index: _builtins.int = ...,
+        retry_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "marks", b"marks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "is_surveyed", b"is_surveyed", "marks", b"marks", "retry_index", b"retry_index", "retry_ms", b"retry_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,88 @@
+"""Returns the disk space of moved bodies to the file system, on leaders and followers alike.
+
+Two things hold that space. A body is kept for as long as its entry is in the log, which a quiet
+shard would not compact for months. RocksDB then keeps it in a blob file until garbage collection.
+The same applies to the second copy of a recalled body, which the recalling entry carries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+
+from mailraft.node.common.interfaces import GroupId
+from mailraft.node.common.timer import Sleep
+from mailraft.node.consensus.messages import ReleaseLog
+from mailraft.node.engine import keys
+from mailraft.node.engine.disk_space import GARBAGE_RATIO
+from mailraft.node.engine.errors import CorruptionError, DiskError
+from mailraft.node.mailstore.cold import rows
+from mailraft.node.replica.shard import Replica
+from mailraft.node.runtime.loop import Runtime, now_s
+
+log = logging.getLogger(__name__)
+
+# An entry is released one round after it was seen. That gives `backup stream` time to archive
+# recent entries, which only a recall or a restore releases.
+ROUND_S = 10.0
+# The pause after a garbage collection is at least this many times its duration.
+PAUSE_FACTOR = 5
+
+
+class Reclaimer:
+    """Compacts the logs past cold bodies, and then collects the garbage in the blob files."""
+
+    def __init__(self, runtime: Runtime, replicas: Callable[[], Iterable[Replica]]) -> None:
+        self._runtime, self._replicas = runtime, replicas
+        self._releasable: dict[GroupId, int] = {}
+        # The base of the log and the size of the cold bodies, at the last garbage collection.
+        self._collected: dict[GroupId, tuple[int, int]] = {}
+
+    async def run(self, sleep: Sleep) -> None:
+        collect_at_s = 0.0
+        while True:
+            await sleep(ROUND_S)
+            try:
+                self.release_logs()
+                if (start_s := now_s()) >= collect_at_s:
+                    has_more = await self.collect_garbage()
+                    collect_at_s = now_s() + (0 if has_more else PAUSE_FACTOR) * (now_s() - start_s)
+            except (CorruptionError, DiskError) as error:
+                log.warning("cannot reclaim the disk space of cold bodies now: %s", error)
+
+    def release_logs(self) -> None:
+        """Have each log compacted through the entries that the last call found releasable."""
+        earlier, self._releasable = self._releasable, {}
+        for replica in self._list_running():
+            index = self._releasable[replica.group] = _find_releasable_index(replica)
+            index = min(index, earlier.get(replica.group, 0))
+            if index > self._runtime.store.log_range(replica.group)[0]:
+                self._runtime.submit(ReleaseLog(replica.group, index))
+
+    async def collect_garbage(self) -> bool:
+        """Collect garbage if bodies may have left the store, and return whether more may remain."""
+        store, current = self._runtime.store, {}
+        for replica in self._list_running():
+            if (shard := rows.read_shard(replica.view)) is not None and shard.directory:
+                released = self._releasable.get(replica.group, 0)
+                base_index = min(released, store.log_range(replica.group)[0])
+                current[replica.group] = base_index, shard.body_bytes
+        if current == self._collected:
+            return False
+        if await asyncio.to_thread(store.collect_garbage, GARBAGE_RATIO):
+            return True
+        self._collected = current
+        return False
+
+    def _list_running(self) -> list[Replica]:
+        return [replica for replica in self._replicas() if not replica.stopped]
+
+
+def _find_releasable_index(replica: Replica) -> int:
+    """Return the last log entry that holds a cold body or a second copy of a recalled one."""
+    shard = rows.read_shard(replica.view)
+    if shard is None:
+        return 0
+    last = next(replica.view.scan(*keys.COLD_BODIES, reverse=True), None) if shard.bodies else None
+    return max(shard.recall_index, keys.parse_cold_position(last[0])[0] if last else 0)

@@ -1,0 +1,60 @@
+"""Copies the remaining bodies of packs into a new pack, so that the old ones can be deleted."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from mailraft.node.cold import pack_writer
+from mailraft.node.cold.pack_reader import PackReader
+from mailraft.node.cold.session import LeaderSession
+from mailraft.node.mailstore.cold import rows
+
+SOURCE_PACKS_MAX = 16  # One step reads at most this many packs.
+
+
+class Repacker:
+    """Repacks the packs of one shard that `take_candidates` returns.
+
+    A pack that is not repacked because of a failure becomes a candidate again later.
+    """
+
+    def __init__(self, reader: PackReader, take_candidates: Callable[[], Iterable[bytes]]) -> None:
+        self._reader, self._take_candidates = reader, take_candidates
+        self._queue: deque[bytes] = deque()
+
+    async def step(self, session: LeaderSession) -> bool:
+        """Write at most one pack, and return whether another step has work to do at once."""
+        if not self._queue:
+            self._queue.extend(self._take_candidates())
+        sources = self._select_sources(session)
+        if not sources:
+            return False
+        await pack_writer.check_access(session)
+        outgoing: list[pack_writer.OutgoingBody] = []
+        for pack_id in sources:
+            found = await self._reader.read(session, pack_id)
+            outgoing += [pack_writer.OutgoingBody(body, source_pack=pack_id) for body in found]
+        if outgoing:
+            # Neighbours in the log tend to be read together.
+            outgoing.sort(key=lambda each: (each.body.log_index, each.body.ordinal))
+            await pack_writer.write_pack(session, outgoing, "repack")
+        return True
+
+    def _select_sources(self, session: LeaderSession) -> list[bytes]:
+        """Remove packs from the queue for as long as their live bodies fit into one pack."""
+        sources: list[bytes] = []
+        size_bytes = count = 0
+        now_ms = session.context.stamp_ms()
+        while self._queue and len(sources) < SOURCE_PACKS_MAX:
+            pack_id = self._queue[0]
+            record = rows.read_pack(session.view, pack_id)
+            if record and record.live_bodies and not self._reader.is_postponed(pack_id, now_ms):
+                size_bytes, count = size_bytes + record.live_bytes, count + record.live_bodies
+                if sources and (
+                    size_bytes > session.settings.pack_bytes or count > pack_writer.PACK_BODIES_MAX
+                ):
+                    break
+                sources.append(pack_id)
+            self._queue.popleft()
+        return sources

@@ -1,0 +1,69 @@
+"""Runs the steps of cold storage for the shards that a node leads, one after another."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+
+from mailraft.node.cold.session import ColdContext
+from mailraft.node.cold.shard import ColdShard
+from mailraft.node.common.interfaces import GroupId
+from mailraft.node.common.timer import Sleep
+from mailraft.node.replica.shard import Replica
+
+log = logging.getLogger(__name__)
+
+PAUSE_S = 1.0  # The pause between two rounds that found no work.
+BACKOFF_S_MAX = 30.0
+
+
+class ColdScheduler:
+    """Owns the ColdShard of each local replica.
+
+    `replicas` returns the local replicas in which maintenance is currently allowed.
+    """
+
+    def __init__(self, context: ColdContext, replicas: Callable[[], Iterable[Replica]]) -> None:
+        self._context, self._replicas = context, replicas
+        self._shards: dict[GroupId, ColdShard] = {}
+        self._backoffs: dict[GroupId, tuple[float, float]] = {}  # The delay, and when it ends.
+
+    def get_shard(self, replica: Replica) -> ColdShard:
+        shard = self._shards.get(replica.group)
+        if shard is None or shard.replica is not replica:
+            shard = self._shards[replica.group] = ColdShard(self._context, replica)
+        return shard
+
+    async def run(self, sleep: Sleep) -> None:
+        while True:
+            await (asyncio.sleep(0) if await self.run_round() else sleep(PAUSE_S))
+
+    async def run_round(self) -> bool:
+        """Run one step in each shard, and return whether any has more work to do at once."""
+        # A replica that was removed from this node must not keep its state on the disk.
+        self._shards = {
+            group: shard for group, shard in self._shards.items() if not shard.replica.stopped
+        }
+        has_more = False
+        for replica in list(self._replicas()):
+            delay_s, resume_s = self._backoffs.get(replica.group, (0.0, 0.0))
+            if replica.stopped or self._context.now_s() < resume_s:
+                continue
+            shard = self.get_shard(replica)
+            has_more |= await _step(shard)
+            if shard.has_failed:
+                delay_s = min(BACKOFF_S_MAX, max(PAUSE_S, 2 * delay_s))
+                self._backoffs[replica.group] = delay_s, self._context.now_s() + delay_s
+            else:
+                self._backoffs.pop(replica.group, None)
+        return has_more
+
+
+async def _step(shard: ColdShard) -> bool:
+    try:
+        return await shard.step()
+    except Exception as error:  # New mail does not depend on this task, so the node keeps running.
+        log.exception("shard %d: a step of cold storage failed", shard.replica.group)
+        shard.problem, shard.has_failed = f"a step failed: {error!r}", True
+        return False

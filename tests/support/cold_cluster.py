@@ -1,0 +1,232 @@
+"""Real nodes on the test's event loop, with one shard and a bucket in memory.
+
+    async with run_cold_cluster(tmp_path) as cluster:
+        await cluster.mail.create_account("alice")
+        await cluster.mail.deliver(message, to=["alice"])
+        await cluster.move_all()
+
+The test triggers all background work. Clients create request IDs from the real clock, so the nodes
+reject writes once their clock has been advanced by seven days.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from prometheus_client import CollectorRegistry
+
+from mailraft.client import AsyncClient
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.cluster.ops.local import ports
+from mailraft.internal.v1 import cold_pb2
+from mailraft.node.cold.access import ColdOptions
+from mailraft.node.cold.shard import ColdShard
+from mailraft.node.common.interfaces import WITNESS_BIT
+from mailraft.node.engine import keys
+from mailraft.node.engine.disk_space import DiskReserve
+from mailraft.node.engine.store import Store
+from mailraft.node.mailstore.cold import rows
+from mailraft.node.mailstore.maintenance import task_queue
+from mailraft.node.replica.shard import Replica
+from mailraft.node.runtime.housekeeper import Housekeeper
+from mailraft.node.server import NodeOptions, NodeServer
+from mailraft.v1 import cluster_pb2
+from mailraft.wire.credentials import Insecure
+from mailraft.wire.encryption import EncryptionKey, KeyRing
+from memory_bucket import MemoryBucket
+from three_nodes import wait_until
+
+SHARD = 1
+MINUTE_MS = 60_000
+STEPS_MAX = 1_000  # More steps than this indicate an endless loop.
+
+
+class ColdCluster:
+    """One node, or several. With `witness`, the last node is a witness.
+
+    `objects` holds the content of the bucket, and `requests` lists the requests to it. A test may
+    replace `before_request` to make requests fail, and may change the `cold_*` fields of `policy`.
+    """
+
+    mail: AsyncClient
+
+    def __init__(self, directory: Path, count: int = 1, *, witness: bool = False) -> None:
+        nodes = [
+            cluster_pb2.Node(
+                id=number, name=f"n{number}", address=f"{ports.LOOPBACK}:{port}", weight_milli=1000
+            )
+            for number, port in enumerate(ports.choose(count), 1)
+        ]
+        self.map = mapfile.make(nodes, 1)
+        self.map.ClearField("meta")
+        for replica in self.map.shards[0].replicas:
+            if witness and replica.node_id == count:
+                replica.replica_id |= WITNESS_BIT
+        self.directory, self.policy = directory, self.map.policy
+        self.policy.cold_grace_ms = self.policy.cold_pack_wait_ms = MINUTE_MS
+        self.objects: dict[str, bytes] = {}
+        self.requests: list[str] = []
+        self.before_request: Callable[[str], None] = lambda _: None
+        self.bucket = MemoryBucket(self.objects, self._on_request)
+        self.keys = KeyRing((EncryptionKey.generate(),))
+        self.key_file = directory / "cold.key"
+        directory.mkdir(parents=True, exist_ok=True)
+        self.key_file.write_bytes(self.keys.encode())
+        self.reserve = DiskReserve(bytes_max=1 << 20)
+        self.clock_offset_ms = 0
+        self.running: dict[int, NodeServer] = {}
+        self.registries: dict[int, CollectorRegistry] = {}
+
+    def _on_request(self, request: str) -> None:
+        self.requests.append(request)
+        self.before_request(request)
+
+    async def start(self, number: int, cold: ColdOptions | None = None) -> None:
+        """Start or restart a node. By default, it has the shared bucket and key file."""
+        cluster = self
+
+        class ManualNode(NodeServer):
+            def wall_ms(self) -> int:
+                return time.time_ns() // 1_000_000 + cluster.clock_offset_ms
+
+            def _replicas_to_maintain(self) -> Iterable[Replica]:
+                return ()
+
+        self.registries[number] = CollectorRegistry()
+        shared = ColdOptions(self.bucket.url, self.key_file, open_bucket=lambda: self.bucket)
+        options = NodeOptions(
+            data_dir=self.directory / f"n{number}",
+            listen_address=self.map.nodes[number - 1].address,
+            credentials=Insecure(),
+            registry=self.registries[number],
+            reserve=self.reserve,
+            cold=cold or shared,
+        )
+        node = ManualNode(options=options, maps=ClusterMaps(self.map, number))
+        await node.start()
+        self.running[number] = node
+
+    async def stop(self, number: int) -> None:
+        await self.running.pop(number).stop(0.1)
+
+    @property
+    def leader(self) -> int:
+        """The number of the node that leads the shard, or 0 if there is no leader."""
+        for number, node in self.running.items():
+            if any(replica.leadership.leading for replica in node.replicas()):
+                return number
+        return 0
+
+    @property
+    def node(self) -> NodeServer:
+        """The node that leads the shard."""
+        return self.running[self.leader]
+
+    @property
+    def address(self) -> str:
+        return self.map.nodes[self.leader - 1].address
+
+    @property
+    def replica(self) -> Replica:
+        return next(iter(self.node.replicas()))
+
+    @property
+    def shard(self) -> ColdShard:
+        return self.node.cold.scheduler.get_shard(self.replica)
+
+    @property
+    def state(self) -> cold_pb2.ColdShardRecord:
+        """The leader's record of the shard, with the totals of its cold bodies and packs."""
+        return rows.read_shard(self.replica.view) or cold_pb2.ColdShardRecord()
+
+    def store(self, number: int = 0) -> Store:
+        """Return the store of a node, by default that of the leader."""
+        return self.running[number or self.leader]._store
+
+    def list_local_bodies(self, number: int = 0) -> dict[tuple[int, int], bytes]:
+        """Return the stored bodies of a node, by default those of the leader."""
+        return {keys.body_position(key): body for key, body in self.store(number).bodies(SHARD)}
+
+    def list_packs(self) -> list[cold_pb2.PackRecord]:
+        return [record for _, record in rows.scan_packs(self.replica.view)]
+
+    def advance_clock(self, duration_ms: int) -> None:
+        self.clock_offset_ms += duration_ms
+
+    async def settle(self) -> None:
+        """Run steps of cold storage until no more work is due. `shard.problem` shows a failure."""
+        for _ in range(STEPS_MAX):
+            await wait_until(lambda: self.leader != 0)
+            shard, term = self.shard, self.replica.leadership.term
+            has_more = await shard.step()
+            leadership = shard.replica.leadership
+            if not has_more and leadership.leading and leadership.term == term:
+                return
+        raise AssertionError("the steps of cold storage never finish")
+
+    async def move_all(self) -> None:
+        """Make all bodies cold, and remove their local copies. This advances the clock."""
+        self.policy.cold_recall, self.policy.cold_after_ms = False, MINUTE_MS
+        self.advance_clock(MINUTE_MS)
+        await self.settle()
+        self.advance_clock(MINUTE_MS + self.policy.cold_pack_wait_ms)
+        await self.settle()
+        assert not self.shard.problem, self.shard.problem
+        await self.drop_local_copies()
+
+    async def recall_all(self) -> None:
+        """Bring all bodies back. Their packs remain until the grace period has passed."""
+        self.policy.cold_recall, self.policy.cold_after_ms = True, 0
+        await self.settle()
+        assert not self.state.bodies, self.shard.problem
+
+    async def drop_local_copies(self) -> None:
+        """Have every running replica compact its log past the bodies that are cold."""
+        await self.wait_converged()
+        bodies = [position for position, _ in rows.scan_bodies(self.replica.view)]
+        last_index = max([self.state.recall_index, *(index for index, _ in bodies)])
+
+        def is_compacted(node: NodeServer) -> bool:
+            node.cold.reclaimer.release_logs()
+            return node._store.log_range(SHARD)[0] >= last_index
+
+        await wait_until(lambda: all(map(is_compacted, self._list_full_nodes())))
+
+    async def wait_converged(self) -> None:
+        """Wait until all running full replicas have applied the same entries."""
+        nodes = self._list_full_nodes()
+        await wait_until(lambda: len({node._store.applied(SHARD) for node in nodes}) == 1)
+
+    async def run_maintenance(self) -> None:
+        """Run the maintenance tasks that are due, which include the collection of deleted mail."""
+        node = self.node
+        keeper = Housekeeper(
+            node.replicas, now_s=node.now_s, stamp_ms=node.wall_ms, settle=node.settle
+        )
+        while task_queue.list_due_commands(self.replica.view, node.wall_ms(), 1):
+            await keeper.run_round()
+
+    def _list_full_nodes(self) -> list[NodeServer]:
+        return [node for node in self.running.values() if list(node.replicas())]
+
+
+@asynccontextmanager
+async def run_cold_cluster(
+    directory: Path, count: int = 1, *, witness: bool = False
+) -> AsyncIterator[ColdCluster]:
+    """Run a cluster that has a leader and a client. Moving is not enabled yet."""
+    cluster = ColdCluster(directory, count, witness=witness)
+    try:
+        for number in range(1, count + 1):
+            await cluster.start(number)
+        await wait_until(lambda: cluster.leader != 0)
+        addresses = [node.address for node in cluster.map.nodes]
+        async with AsyncClient(addresses, insecure=True, deadline_s=20.0) as cluster.mail:
+            yield cluster
+    finally:
+        for number in list(cluster.running):
+            await cluster.stop(number)
