@@ -19,6 +19,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from mailraft.internal.v1 import (
     audit_service_pb2_grpc,
     backup_service_pb2_grpc,
+    cold_storage_service_pb2_grpc,
     command_pb2,
     control_pb2_grpc,
     inspect_service_pb2_grpc,
@@ -28,12 +29,15 @@ from mailraft.internal.v1 import (
 )
 from mailraft.node import services
 from mailraft.node.admin.backup import BackupService
+from mailraft.node.admin.cold_storage import ColdState, ColdStateCollector, ColdStorageService
 from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.admin.control import ControlService
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
 from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.cold.access import ColdAccess, ColdOptions
+from mailraft.node.cold.disk_check import RESERVE_FACTOR
+from mailraft.node.cold.monitor import AccessMonitor
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.cold.tasks import ColdTasks
 from mailraft.node.common.interfaces import (
@@ -304,7 +308,8 @@ class NodeServer:
             index=self.search_index,
             pages=page_cache,
         )
-        peers = self._add_node_services(server)
+        cold = self._add_cold_storage_service(server)
+        peers = self._add_node_services(server, cold)
         if options.peer_address is not None:
             self._listener.start(options.peer_address)
             self._cleanups.push_async_callback(self._listener.stop)
@@ -343,6 +348,7 @@ class NodeServer:
         self._start_task(self._scrub.run(self.timer), "scrub")
         self._start_task(self._repairs.run(sleep), "repairs")
         self._start_task(self.search_index.run(), "search index")
+        self._start_task(cold.monitor.run(sleep), "cold storage monitor")
         housekeeper = Housekeeper(
             self._replicas_to_maintain, now_s=self.now_s, stamp_ms=self.stamp_ms, settle=self.settle
         )
@@ -456,7 +462,30 @@ class NodeServer:
             interceptors=[interceptor],
         )
 
-    def _add_node_services(self, server: grpc.aio.Server) -> PeerService:
+    def _add_cold_storage_service(self, server: grpc.aio.Server) -> ColdState:
+        """Register the service and the metrics that report on cold storage."""
+        access, options = self.cold_access, self._options
+        monitor = AccessMonitor(access, self.replicas, lambda: bool(self.policy().cold_after_ms))
+        state = ColdState(monitor, self.replicas, self.cold.scheduler.get_problem)
+
+        def get_recall_space_bytes() -> int:
+            usage = self._store.disk_usage()
+            reserve_bytes = options.reserve.bytes_for(usage.total_bytes)
+            return max(0, usage.free_bytes - RESERVE_FACTOR * reserve_bytes)
+
+        service = ColdStorageService(
+            self.cluster,
+            access,
+            self.cold.readiness,
+            state,
+            is_recalling=lambda: self.policy().cold_recall,
+            get_recall_space_bytes=get_recall_space_bytes,
+        )
+        cold_storage_service_pb2_grpc.add_ColdStorageServiceServicer_to_server(service, server)
+        options.registry.register(ColdStateCollector(state))
+        return state
+
+    def _add_node_services(self, server: grpc.aio.Server, cold: ColdState) -> PeerService:
         """Register the internal services that peers, operators and the controller call."""
         view, runtime, options = self.cluster, self._runtime, self._options
         peers = PeerService(
@@ -475,6 +504,7 @@ class NodeServer:
             space=self._space,
             digests=self.digest_exchange,
             repairs=self._repairs,
+            cold=cold,
             version=self._version,
             auto_rebalance=self._options.auto_rebalance,
         )

@@ -209,6 +209,27 @@ ROWS: dict[str, list[Panel]] = {
             {"{{kind}}": _quantile(0.99, f"{_GATEWAY}_queue_delay_seconds", "kind")},
         ),
     ],
+    "Cold storage": [
+        Panel(
+            "Size",
+            "bytes",
+            {
+                "cold bodies": "sum(max by (shard) (mailraft_cold_body_bytes))",
+                "bucket": "sum(max by (shard) (mailraft_cold_pack_bytes))",
+            },
+        ),
+        Panel(
+            "Transfers",
+            "Bps",
+            {"{{operation}}": _rate("mailraft_cold_transferred_bytes_total", "operation")},
+        ),
+        Panel("Reads", "ops", {"{{outcome}}": _rate("mailraft_cold_reads_total", "outcome")}),
+        Panel(
+            "Read latency, p99",
+            "s",
+            {"{{instance}}": _quantile(0.99, "mailraft_cold_read_seconds", "instance")},
+        ),
+    ],
     "Processes": [
         Panel(
             "Time until a certificate expires",

@@ -8,6 +8,7 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.cluster.process.process_metrics import MailCertificateCollector, ProcessCollector
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.node.admin.cold_storage import ColdState, ColdStateCollector
 from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import LoopLag
@@ -64,6 +65,9 @@ def build_registries() -> list[CollectorRegistry]:
     )
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
     node.register(PageCache())
+    node.register(
+        ColdStateCollector(ColdState(cast("Any", SimpleNamespace(problem="")), list, str))
+    )
     dispatcher = cast("Any", _fake_dispatcher())
     router.register(DispatchCollector(lambda: dispatcher))
     client.register(DispatchCollector(lambda: dispatcher, "mailraft_client"))

@@ -183,6 +183,11 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.SearchIndexService.RebuildSearchIndexes": (
             "operator tools report an older node as having no index"
         ),
+        "mailraft.internal.v1.ColdStorageService.GetColdStatus": "operator tools work without it",
+        "mailraft.internal.v1.ColdStorageService.CheckColdAccess": "operator tools work without it",
+        "mailraft.internal.v1.ReportResponse.cold_problem": "it only raises an alarm",
+        "mailraft.internal.v1.ReportResponse.cold_stalled_shards": "it only raises an alarm",
+        "mailraft.internal.v1.ReportResponse.cold_stall_cause": "it only raises an alarm",
         "mailraft.internal.v1.ColdStorageService.ReadProbe": "an older node counts as not ready",
         "mailraft.internal.v1.RecoveryService.Survey": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",

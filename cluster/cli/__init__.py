@@ -47,6 +47,7 @@ COMMANDS = {
     "doctor": ("mailraft.cluster.cli.operate.doctor", "doctor", OPERATE),
     "check": ("mailraft.cluster.cli.operate.check", "app", OPERATE),
     "index": ("mailraft.cluster.cli.operate.search_index", "app", OPERATE),
+    "cold": ("mailraft.cluster.cli.operate.cold_storage", "app", OPERATE),
     "backup": ("mailraft.cluster.cli.backup.backup", "app", OPERATE),
     "restore": ("mailraft.cluster.cli.backup.restore", "app", OPERATE),
     "unsafe": ("mailraft.cluster.cli.operate.unsafe", "app", OPERATE),

@@ -209,6 +209,7 @@ def _iter_node_alarms(
     for kind, message, shards in (
         *_iter_data_alarms(report, differing),
         *_iter_witness_alarms(observed, report),
+        *_iter_cold_alarms(report),
     ):
         yield alarm(kind, message, shards)
     usage = DiskUsage(report.disk_total_bytes, report.disk_free_bytes)
@@ -277,6 +278,15 @@ def _iter_witness_alarms(
             f"{report.disk_free_bytes >> 20} MiB of free disk space"
         )
         yield "witness-log-growing", text, sorted(retained)
+
+
+def _iter_cold_alarms(report: control_pb2.ReportResponse) -> Iterator[tuple[str, str, list[int]]]:
+    """Yield an alarm if a node cannot read cold storage, or else if its work on it has stalled."""
+    if report.cold_problem:
+        yield "cold-unavailable", f"cannot read cold storage: {report.cold_problem}", []
+    elif shards := list(report.cold_stalled_shards):
+        text = f"cannot continue its work on cold storage in {_format_shards(shards)}"
+        yield "cold-stalled", f"{text}: {report.cold_stall_cause}", shards
 
 
 def _filter_groups(

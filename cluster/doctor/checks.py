@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from mailraft.cluster.doctor.certificates import check_certificates
 from mailraft.cluster.doctor.clock import check_clock
+from mailraft.cluster.doctor.cold_storage import check_cold_storage
 from mailraft.cluster.doctor.delivery import check_delivery
 from mailraft.cluster.doctor.disks import check_disks
 from mailraft.cluster.doctor.findings import Finding
@@ -33,6 +34,7 @@ CHECKS: Mapping[str, Check] = {
     "cluster": check_cluster,
     "processes": check_processes,
     "services": check_services,
+    "cold": check_cold_storage,
     "postfix": check_postfix,
     "delivery": check_delivery,
 }

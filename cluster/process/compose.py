@@ -38,6 +38,7 @@ from mailraft.wire.server.access import Role
 from mailraft.wire.server.rate_limits import CallerLimits
 
 if TYPE_CHECKING:
+    from mailraft.node.cold.access import ColdOptions
     from mailraft.router.server.service import RouterServer
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -123,6 +124,8 @@ def check_extras(settings: ProcessSettings) -> None:
     if isinstance(settings, NodeSettings):
         for module in ("rocksdict", "pysyncobj"):
             require_extra("node", module, "node", "a storage node")
+        if settings.cold_url:
+            require_extra("cold_url", "obstore", "s3", "cold storage")
     if settings.trace_address is not None:
         try:
             importlib.import_module("mailraft.cluster.process.traces")
@@ -181,9 +184,21 @@ def build_caller_limits(settings: ServerSettings) -> CallerLimits:
     )
 
 
+def build_cold_options(settings: NodeSettings) -> ColdOptions:
+    from mailraft.node.cold.access import ColdOptions
+
+    return ColdOptions(
+        url=settings.cold_url,
+        key_file=settings.cold_key_file,
+        credentials_file=settings.cold_credentials_file,
+        endpoint=settings.cold_endpoint,
+        region=settings.cold_region,
+        cache_bytes=settings.cold_cache_bytes,
+    )
+
+
 def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
     from mailraft.cluster.control.member import ClusterMember
-    from mailraft.node.cold.access import ColdOptions
     from mailraft.node.engine.disk_space import DiskReserve
     from mailraft.node.engine.options import StoreOptions
     from mailraft.node.native.library import core
@@ -213,14 +228,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         auto_rebalance=settings.auto_rebalance,
         connections_max=settings.connections_max,
         caller_limits=build_caller_limits(settings),
-        cold=ColdOptions(
-            url=settings.cold_url,
-            key_file=settings.cold_key_file,
-            credentials_file=settings.cold_credentials_file,
-            endpoint=settings.cold_endpoint,
-            region=settings.cold_region,
-            cache_bytes=settings.cold_cache_bytes,
-        ),
+        cold=build_cold_options(settings),
     )
     maps = ClusterMaps.open(
         settings.map_file, settings.node, settings.data_dir, reach=settings.reach

@@ -149,6 +149,30 @@ groups:
         annotations:
           summary: "a certificate of {{ $labels.instance }} has expired or expires within 3 days"
 
+  - name: mailraft-cold-storage
+    rules:
+      - alert: MailraftColdStorageUnavailable
+        expr: mailraft_cold_access_failed > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read from cold storage"
+
+      - alert: MailraftColdStorageStalled
+        expr: mailraft_cold_stalled_shards > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "the work on cold storage has stalled in {{ $value }} shards that {{ $labels.instance }} leads"
+
+      - alert: MailraftColdPackDamaged
+        expr: |
+          sum by (instance) (increase(mailraft_cold_reads_total{outcome=~"missing|damaged"}[1h])) > 0
+          or sum by (instance) (increase(mailraft_cold_pack_events_total{event=~"missing|damaged"}[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found a missing or damaged pack in cold storage"
+
   - name: mailraft-gateways
     rules:
       - alert: MailraftGatewayDown

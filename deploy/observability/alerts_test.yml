@@ -37,6 +37,35 @@ tests:
           - exp_labels: {instance: n3, severity: warning}
             exp_annotations: {summary: "the witness n3 keeps 2000 log entries for a full replica that is behind"}
 
+  - name: cold storage fails on one node, and only briefly on another
+    interval: 5m
+    input_series:
+      - {series: 'mailraft_cold_access_failed{instance="n1"}', values: "1x14"}
+      - {series: 'mailraft_cold_access_failed{instance="n2"}', values: "1 0x13"}
+      - {series: 'mailraft_cold_stalled_shards{instance="n1"}', values: "3x14"}
+      - {series: 'mailraft_cold_stalled_shards{instance="n2"}', values: "0x6 3x7"}
+      - {series: 'mailraft_cold_reads_total{instance="n1", outcome="unavailable"}', values: "0+1x14"}
+      - {series: 'mailraft_cold_reads_total{instance="n2", outcome="missing"}', values: "0x6 1x7"}
+      - {series: 'mailraft_cold_pack_events_total{instance="n3", event="damaged"}', values: "0x6 1x7"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: MailraftColdStorageUnavailable
+        exp_alerts:
+          - exp_labels: {instance: n1, severity: critical}
+            exp_annotations: {summary: "n1 cannot read from cold storage"}
+      - eval_time: 65m
+        alertname: MailraftColdStorageStalled
+        exp_alerts:
+          - exp_labels: {instance: n1, severity: warning}
+            exp_annotations: {summary: "the work on cold storage has stalled in 3 shards that n1 leads"}
+      - eval_time: 65m
+        alertname: MailraftColdPackDamaged
+        exp_alerts:
+          - exp_labels: {instance: n2, severity: critical}
+            exp_annotations: {summary: "n2 has found a missing or damaged pack in cold storage"}
+          - exp_labels: {instance: n3, severity: critical}
+            exp_annotations: {summary: "n3 has found a missing or damaged pack in cold storage"}
+
   - name: a shard lost its leader, another did not
     interval: 5s
     input_series:

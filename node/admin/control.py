@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
+from mailraft.node.admin.cold_storage import ColdState
 from mailraft.node.admin.sizes import ShardSizes
 from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.common.throttle import LoopLag
@@ -43,6 +44,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         space: DiskSpace,
         digests: DigestExchange,
         repairs: RepairManager,
+        cold: ColdState,
         version: str,
         auto_rebalance: bool,
     ) -> None:
@@ -50,6 +52,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._lag, self._clocks, self._space, self._digests = lag, clocks, space, digests
         self._repairs, self._version, self._auto_rebalance = repairs, version, auto_rebalance
+        self._cold = cold
         self._used_bytes, self._used_s = 0, float("-inf")
         self._sizes = ShardSizes(self._store.view)
 
@@ -62,6 +65,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             self._used_s = now_s()
             self._used_bytes = await asyncio.to_thread(self._store.approximate_bytes)
         self._sizes.count(self._replicas.keys())
+        stalled = self._cold.list_problems()
         return control_pb2.ReportResponse(
             node_id=self._view.node,
             version=self._version,
@@ -79,6 +83,9 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             damage=self._repairs.damage,
             kept_copies=self._repairs.copies.kept_names,
             auto_rebalance=self._auto_rebalance,
+            cold_problem=self._cold.monitor.problem,
+            cold_stalled_shards=sorted(stalled),
+            cold_stall_cause=stalled[min(stalled)] if stalled else "",
             address=next(p.address for p in self._view.peers() if p.node == self._view.node),
         )
 

@@ -35,6 +35,11 @@ class ColdScheduler:
             shard = self._shards[replica.group] = ColdShard(self._context, replica)
         return shard
 
+    def get_problem(self, replica: Replica) -> str:
+        """Return why the work of a shard has paused or failed, or "" if it has not."""
+        shard = self._shards.get(replica.group)
+        return shard.problem if shard is not None and shard.replica is replica else ""
+
     async def run(self, sleep: Sleep) -> None:
         while True:
             await (asyncio.sleep(0) if await self.run_round() else sleep(PAUSE_S))

@@ -53,6 +53,10 @@ class ColdMetrics:
             ("event",),
             registry=registry,
         )
+        # An alert sees the first increase only of a series that already exists.
+        for kind in ("missing", "damaged"):
+            self.reads.labels(kind)
+            self.packs.labels(kind)
         self.errors = Counter(
             "mailraft_cold_errors_total",
             "Failed background steps of cold storage, by operation: move, repack, recall, delete "

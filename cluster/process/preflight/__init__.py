@@ -52,6 +52,8 @@ def check(settings: ProcessSettings) -> None:
         assert cluster_map is not None
         data_directory = settings.data_dir
         files.check_data_directory(data_directory, cluster_map.cluster_id, settings.node)
+        if settings.cold_url:
+            _check_cold_files(settings)
     if settings.log_key_file is not None:
         compose.read_log_key(settings.log_key_file)
     if isinstance(settings, GatewaySettings):
@@ -59,6 +61,16 @@ def check(settings: ProcessSettings) -> None:
     if settings.audit_file is not None:
         files.check_audit_file(settings.audit_file, data_directory)
     listeners.check_listeners(settings)
+
+
+def _check_cold_files(settings: NodeSettings) -> None:
+    """Load the key file and the credentials of cold storage, without sending a request."""
+    from mailraft.node.cold.access import ColdAccess, ColdAccessError
+
+    try:
+        ColdAccess(compose.build_cold_options(settings)).open()
+    except ColdAccessError as error:
+        raise SettingsError(f"cannot use cold storage: {error}") from None
 
 
 async def _check_gateway(settings: GatewaySettings) -> None:

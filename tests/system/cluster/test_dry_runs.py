@@ -66,6 +66,9 @@ ARGUMENTS = {
     "check perf": "",
     "check repair": "",
     "index rebuild": "",
+    "cold enable": "--after 90d",
+    "cold pause": "",
+    "cold recall": "",
     "backup create": "--store new-store",
     "backup stream": "--store store --keep 1",
     "backup prune": "--store store --keep 1",
@@ -87,7 +90,7 @@ ARGUMENTS = {
 # These commands are not possible on an idle cluster of three nodes, and their dry runs say so.
 REJECTED = {
     *("queue delete", "node decommission", "node remove", "shard move", "job cancel"),
-    *("restore cluster", "node promote"),
+    *("restore cluster", "node promote", "cold enable"),
 }
 
 

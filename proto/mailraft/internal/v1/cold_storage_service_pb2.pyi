@@ -3,8 +3,10 @@
 isort:skip_file
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -15,6 +17,209 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class GetColdStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DETAILED_FIELD_NUMBER: _builtins.int
+    detailed: _builtins.bool
+    """Whether to check the access to the bucket now, and to count the packs of each key, which reads
+    all pack records of the leading replicas.
+    """
+    def __init__(
+        self,
+        *,
+        detailed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detailed", b"detailed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetColdStatusRequest: _TypeAlias = GetColdStatusRequest  # noqa: Y015
+
+@_typing.final
+class GetColdStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    KEY_IDS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    RECALL_SPACE_BYTES_FIELD_NUMBER: _builtins.int
+    RECALLING_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    """The setting cold_url. Empty if the node has no bucket."""
+    problem: _builtins.str
+    """Why the node's latest attempt to read from cold storage failed. Empty if it did not."""
+    recall_space_bytes: _builtins.int
+    """The disk space that recalled bodies may use."""
+    recalling: _builtins.bool
+    """True if the node's cluster map has the setting cold_recall."""
+    @_builtins.property
+    def key_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IDs of the keys in the node's key file. The last one encrypts new packs."""
+
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ColdShardStatus]:
+        """The node's full replicas."""
+
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        key_ids: _abc.Iterable[_builtins.str] | None = ...,
+        problem: _builtins.str = ...,
+        shards: _abc.Iterable[Global___ColdShardStatus] | None = ...,
+        recall_space_bytes: _builtins.int = ...,
+        recalling: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_ids", b"key_ids", "problem", b"problem", "recall_space_bytes", b"recall_space_bytes", "recalling", b"recalling", "shards", b"shards", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetColdStatusResponse: _TypeAlias = GetColdStatusResponse  # noqa: Y015
+
+@_typing.final
+class ColdShardStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    LEADING_FIELD_NUMBER: _builtins.int
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    COLD_BODIES_FIELD_NUMBER: _builtins.int
+    COLD_BYTES_FIELD_NUMBER: _builtins.int
+    PACKS_FIELD_NUMBER: _builtins.int
+    BUCKET_BYTES_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    leading: _builtins.bool
+    applied_index: _builtins.int
+    cold_bodies: _builtins.int
+    cold_bytes: _builtins.int
+    """The stored size of the cold bodies."""
+    packs: _builtins.int
+    """All packs that have not been deleted, including the unused ones, and their size."""
+    bucket_bytes: _builtins.int
+    problem: _builtins.str
+    """Set by a leader: why its background work has paused or failed."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyUsage]:
+        """Set by a leader if the request has `detailed`."""
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        leading: _builtins.bool = ...,
+        applied_index: _builtins.int = ...,
+        cold_bodies: _builtins.int = ...,
+        cold_bytes: _builtins.int = ...,
+        packs: _builtins.int = ...,
+        bucket_bytes: _builtins.int = ...,
+        problem: _builtins.str = ...,
+        keys: _abc.Iterable[Global___KeyUsage] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "bucket_bytes", b"bucket_bytes", "cold_bodies", b"cold_bodies", "cold_bytes", b"cold_bytes", "keys", b"keys", "leading", b"leading", "packs", b"packs", "problem", b"problem", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ColdShardStatus: _TypeAlias = ColdShardStatus  # noqa: Y015
+
+@_typing.final
+class KeyUsage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_ID_FIELD_NUMBER: _builtins.int
+    PACKS_FIELD_NUMBER: _builtins.int
+    key_id: _builtins.str
+    packs: _builtins.int
+    def __init__(
+        self,
+        *,
+        key_id: _builtins.str = ...,
+        packs: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_id", b"key_id", "packs", b"packs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyUsage: _TypeAlias = KeyUsage  # noqa: Y015
+
+@_typing.final
+class CheckColdAccessRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    READERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def readers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The other nodes that must read the probe object."""
+
+    def __init__(
+        self,
+        *,
+        readers: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["readers", b"readers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckColdAccessRequest: _TypeAlias = CheckColdAccessRequest  # noqa: Y015
+
+@_typing.final
+class CheckColdAccessResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ColdAccessProblem]:
+        """The nodes that failed the check. If this node failed, the others were not checked."""
+
+    def __init__(
+        self,
+        *,
+        problems: _abc.Iterable[Global___ColdAccessProblem] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckColdAccessResponse: _TypeAlias = CheckColdAccessResponse  # noqa: Y015
+
+@_typing.final
+class ColdAccessProblem(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    problem: _builtins.str
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ColdAccessProblem: _TypeAlias = ColdAccessProblem  # noqa: Y015
 
 @_typing.final
 class ReadProbeRequest(_message.Message):

@@ -37,6 +37,16 @@ class ColdStorageServiceStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.GetColdStatus = channel.unary_unary(
+                '/mailraft.internal.v1.ColdStorageService/GetColdStatus',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.GetColdStatusRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.GetColdStatusResponse.FromString,
+                _registered_method=True)
+        self.CheckColdAccess = channel.unary_unary(
+                '/mailraft.internal.v1.ColdStorageService/CheckColdAccess',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.CheckColdAccessRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.CheckColdAccessResponse.FromString,
+                _registered_method=True)
         self.ReadProbe = channel.unary_unary(
                 '/mailraft.internal.v1.ColdStorageService/ReadProbe',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.ReadProbeRequest.SerializeToString,
@@ -50,6 +60,21 @@ class ColdStorageServiceServicer:
     UNIMPLEMENTED.
     """
 
+    def GetColdStatus(self, request, context):
+        """Returns the node's configuration and the totals of its replicas.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckColdAccess(self, request, context):
+        """Checks that this node can write, read, list and delete objects. It then checks that the given
+        nodes can read its probe object, or without any, that it can read one of its existing packs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ReadProbe(self, request, context):
         """Reads and decrypts the probe object that the calling node has just written. The token in the
         response proves that both nodes use the same bucket, and that this node has the caller's key.
@@ -61,6 +86,16 @@ class ColdStorageServiceServicer:
 
 def add_ColdStorageServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'GetColdStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetColdStatus,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.GetColdStatusRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.GetColdStatusResponse.SerializeToString,
+            ),
+            'CheckColdAccess': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckColdAccess,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.CheckColdAccessRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.CheckColdAccessResponse.SerializeToString,
+            ),
             'ReadProbe': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadProbe,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.ReadProbeRequest.FromString,
@@ -79,6 +114,60 @@ class ColdStorageService:
     configuration of each node, so the calls go directly to a node. Nodes before 0.5.0 return
     UNIMPLEMENTED.
     """
+
+    @staticmethod
+    def GetColdStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.ColdStorageService/GetColdStatus',
+            mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.GetColdStatusRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.GetColdStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckColdAccess(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.ColdStorageService/CheckColdAccess',
+            mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.CheckColdAccessRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_cold__storage__service__pb2.CheckColdAccessResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def ReadProbe(request,

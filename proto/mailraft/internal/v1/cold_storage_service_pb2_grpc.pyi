@@ -36,6 +36,12 @@ class ColdStorageServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ColdStorageServiceAsyncStub: ...
+    GetColdStatus: _grpc.UnaryUnaryMultiCallable[_cold_storage_service_pb2.GetColdStatusRequest, _cold_storage_service_pb2.GetColdStatusResponse]
+    """Returns the node's configuration and the totals of its replicas."""
+    CheckColdAccess: _grpc.UnaryUnaryMultiCallable[_cold_storage_service_pb2.CheckColdAccessRequest, _cold_storage_service_pb2.CheckColdAccessResponse]
+    """Checks that this node can write, read, list and delete objects. It then checks that the given
+    nodes can read its probe object, or without any, that it can read one of its existing packs.
+    """
     ReadProbe: _grpc.UnaryUnaryMultiCallable[_cold_storage_service_pb2.ReadProbeRequest, _cold_storage_service_pb2.ReadProbeResponse]
     """Reads and decrypts the probe object that the calling node has just written. The token in the
     response proves that both nodes use the same bucket, and that this node has the caller's key.
@@ -49,6 +55,12 @@ class ColdStorageServiceAsyncStub(ColdStorageServiceStub):
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
+    GetColdStatus: _aio.UnaryUnaryMultiCallable[_cold_storage_service_pb2.GetColdStatusRequest, _cold_storage_service_pb2.GetColdStatusResponse]  # type: ignore[assignment]
+    """Returns the node's configuration and the totals of its replicas."""
+    CheckColdAccess: _aio.UnaryUnaryMultiCallable[_cold_storage_service_pb2.CheckColdAccessRequest, _cold_storage_service_pb2.CheckColdAccessResponse]  # type: ignore[assignment]
+    """Checks that this node can write, read, list and delete objects. It then checks that the given
+    nodes can read its probe object, or without any, that it can read one of its existing packs.
+    """
     ReadProbe: _aio.UnaryUnaryMultiCallable[_cold_storage_service_pb2.ReadProbeRequest, _cold_storage_service_pb2.ReadProbeResponse]  # type: ignore[assignment]
     """Reads and decrypts the probe object that the calling node has just written. The token in the
     response proves that both nodes use the same bucket, and that this node has the caller's key.
@@ -59,6 +71,24 @@ class ColdStorageServiceServicer(metaclass=_abc_1.ABCMeta):
     configuration of each node, so the calls go directly to a node. Nodes before 0.5.0 return
     UNIMPLEMENTED.
     """
+
+    @_abc_1.abstractmethod
+    def GetColdStatus(
+        self,
+        request: _cold_storage_service_pb2.GetColdStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cold_storage_service_pb2.GetColdStatusResponse, _abc.Awaitable[_cold_storage_service_pb2.GetColdStatusResponse]]:
+        """Returns the node's configuration and the totals of its replicas."""
+
+    @_abc_1.abstractmethod
+    def CheckColdAccess(
+        self,
+        request: _cold_storage_service_pb2.CheckColdAccessRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cold_storage_service_pb2.CheckColdAccessResponse, _abc.Awaitable[_cold_storage_service_pb2.CheckColdAccessResponse]]:
+        """Checks that this node can write, read, list and delete objects. It then checks that the given
+        nodes can read its probe object, or without any, that it can read one of its existing packs.
+        """
 
     @_abc_1.abstractmethod
     def ReadProbe(

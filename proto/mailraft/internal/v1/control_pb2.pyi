@@ -61,6 +61,9 @@ class ReportResponse(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     KEPT_COPIES_FIELD_NUMBER: _builtins.int
     AUTO_REBALANCE_FIELD_NUMBER: _builtins.int
+    COLD_PROBLEM_FIELD_NUMBER: _builtins.int
+    COLD_STALLED_SHARDS_FIELD_NUMBER: _builtins.int
+    COLD_STALL_CAUSE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -91,11 +94,20 @@ class ReportResponse(_message.Message):
     """Describes the damaged data of which no peer has a copy. Empty if there is none."""
     auto_rebalance: _builtins.bool
     """True if the controller should start a rebalance when this node is needed for more replicas."""
+    cold_problem: _builtins.str
+    """Why the node cannot read from cold storage. Empty if it can, or has no need to."""
+    cold_stall_cause: _builtins.str
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]: ...
     @_builtins.property
     def kept_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The stores that were kept when a quorum was forced. They remain until an operator drops them."""
+
+    @_builtins.property
+    def cold_stalled_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards that the node leads and whose work on cold storage has paused or failed, and the
+        cause for the first of them.
+        """
 
     def __init__(
         self,
@@ -117,10 +129,13 @@ class ReportResponse(_message.Message):
         damage: _builtins.str = ...,
         kept_copies: _abc.Iterable[_builtins.str] | None = ...,
         auto_rebalance: _builtins.bool = ...,
+        cold_problem: _builtins.str = ...,
+        cold_stalled_shards: _abc.Iterable[_builtins.int] | None = ...,
+        cold_stall_cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "clock_ahead_ms", b"clock_ahead_ms", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from doctor_host import InstalledHost
+from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.doctor import clock
@@ -144,6 +145,23 @@ def test_gateways_share_ports_only_with_reuse_port(host: InstalledHost) -> None:
     [conflict] = [line for line in report.describe("failed") if "is also" in line]
     assert "metrics_address" in conflict
     report.expect("failed", "systemctl start mailraft-gateway@2")
+
+
+def test_cold_storage(host: InstalledHost) -> None:
+    """A missing key file and a bucket that is down are each reported with the cause."""
+    pytest.importorskip("obstore")
+    credentials = "[default]\naws_access_key_id = id\naws_secret_access_key = secret\n"
+    (host.directory / "cold.credentials").write_text(credentials)
+    host.write_settings(
+        "node-1",
+        cold_url="s3://mail/cold",
+        cold_key_file="cold.key",
+        cold_credentials_file="cold.credentials",
+        cold_endpoint=f"http://127.0.0.1:{ports.choose(1)[0]}",
+    )
+    host.run_doctor("settings").expect("failed", "cannot read cold_key_file")
+    create_key_file(host.directory / "cold.key")
+    host.run_doctor("cold").expect("failed", "Connection refused", "cold-storage-unavailable.md")
 
 
 def test_servers_that_a_gateway_needs(host: InstalledHost) -> None:

@@ -40,6 +40,7 @@ LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "file",
     "backend",
     "operation",
+    "event",
     "le",
 }
 FOREIGN = {"process_resident_memory_bytes"}

@@ -40,6 +40,19 @@ def test_a_witness_host_runs_only_its_node(admin: Administrator) -> None:
         assert [each.node_id for each in shard.replicas if each.witness] == [5]
 
 
+def test_a_witness_host_gets_no_access_to_cold_storage(admin: Administrator) -> None:
+    """Only the bundles of full nodes contain the key and the credentials."""
+    admin.create(*name_hosts(1, 2), WITNESS)
+    files = {"cold_key_file": "cold.key", "cold_credentials_file": "cold.credentials"}
+    for name in files.values():
+        (admin.directory / name).write_text("secret")
+    settings = {"cold_url": "s3://mail/cold", **files}
+    admin.setup(*(f"--set=node.{name}={value}" for name, value in settings.items()))
+    for host, expected in (("mail1", set(files.values())), ("third", set())):
+        names = {Path(each.path).name for each in admin.open_bundle(host).manifest.files}
+        assert names & set(files.values()) == expected
+
+
 @pytest.mark.parametrize(
     ("option", "reason"),
     [

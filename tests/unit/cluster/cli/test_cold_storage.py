@@ -1,0 +1,192 @@
+"""Tests of `mailraft cold` against three real nodes, each with its own view of the bucket."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from cli_runner import run_line
+from mailraft.client import AsyncClient
+from mailraft.cluster.backup.stores.key_file import add_key, create_key_file
+from mailraft.cluster.control.member import ClusterMember
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.cluster.ops.local import ports
+from mailraft.node.cold.access import ColdOptions
+from mailraft.node.engine.disk_space import DiskReserve
+from mailraft.node.server import NodeOptions
+from mailraft.v1 import cluster_pb2
+from mailraft.wire.credentials import Insecure
+from mailraft.wire.object_storage import BucketDeniedError, BucketUnavailableError
+from memory_bucket import MemoryBucket
+
+pytestmark = pytest.mark.slow
+
+DEADLINE_S = 60
+PAGE = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
+
+
+class ColdSite:
+    """A cluster whose nodes' buckets, key files and faults a test can change while they run."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.objects: dict[str, bytes] = {}
+        self.buckets = dict.fromkeys((1, 2, 3), self.objects)
+        self.fail_request: Callable[[str], None] = lambda _: None
+        self.registries = {number: CollectorRegistry() for number in self.buckets}
+        self.keys = create_key_file(self.key_file(1))
+        self.copy_keys(2, 3)
+        nodes = [
+            cluster_pb2.Node(
+                id=number,
+                name=f"n{number}",
+                address=f"{ports.LOOPBACK}:{port}",
+                state=cluster_pb2.NODE_STATE_ACTIVE,
+                weight_milli=1000,
+            )
+            for number, port in enumerate(ports.choose(3), 1)
+        ]
+        self.map = mapfile.make(nodes, 1)
+        self.address = nodes[0].address
+
+    def key_file(self, number: int) -> Path:
+        return self.directory / f"n{number}.key"
+
+    def copy_keys(self, *numbers: int) -> None:
+        for number in numbers:
+            self.key_file(number).write_bytes(self.key_file(1).read_bytes())
+
+    def create_member(self, node: cluster_pb2.Node) -> ClusterMember:
+        def open_bucket() -> MemoryBucket:
+            return MemoryBucket(self.buckets[node.id], self.fail_request)
+
+        options = NodeOptions(
+            data_dir=self.directory / node.name,
+            listen_address=node.address,
+            credentials=Insecure(),
+            registry=self.registries[node.id],
+            reserve=DiskReserve(bytes_max=1 << 20),
+            cold=ColdOptions("s3://memory", self.key_file(node.id), open_bucket=open_bucket),
+        )
+        return ClusterMember(options, ClusterMaps(self.map, node.id))
+
+    async def run(self, line: str, status: int | None = 0) -> str:
+        """Run a command, assert its exit status unless that is None, and return its output."""
+        result = await asyncio.to_thread(run_line, f"{line} --server {self.address} --insecure")
+        assert status in (None, result.exit_code), (line, result.output)
+        return result.output
+
+    async def wait_for(self, line: str, text: str) -> None:
+        """Repeat a command until its output contains the text."""
+        async with asyncio.timeout(DEADLINE_S):
+            while text not in await self.run(line, None):  # noqa: ASYNC110  # There is no event.
+                await asyncio.sleep(0.2)
+
+    async def run_json(self, line: str, status: int = 0) -> Any:
+        """Run a command with --json, and check that its output has the fields in docs/json.md."""
+        document = json.loads(await self.run(f"{line} --json", status))
+        text = PAGE.partition(f"## mailraft {line}\n")[2].partition("```json\n")[2]
+        documented = json.loads(text.partition("```")[0])
+        assert list(document) == list(documented)
+        for name, value in document.items():
+            if isinstance(value, list) and documented[name] and value:
+                assert list(value[0]) == list(documented[name][0])
+        return document
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[ColdSite]:
+    """Yield a healthy cluster that does not use its bucket yet."""
+    site = ColdSite(tmp_path)
+    async with AsyncExitStack() as stack:
+        for node in site.map.nodes:
+            member = site.create_member(node)
+            await member.start()
+            stack.push_async_callback(member.stop, 0.1)
+        await site.wait_for("check health", "OK")
+        yield site
+
+
+def fail(kind: str, error: Exception, request: str) -> None:
+    """Raise the error for each request that begins with `kind`."""
+    if request.startswith(kind):
+        raise error
+
+
+async def test_enable_names_the_node_that_is_not_ready(site: ColdSite) -> None:
+    """A wrong bucket, a missing key and a missing permission each prevent `cold enable`."""
+    enable = "cold enable --after 90d"
+    site.buckets[2] = {}
+    assert "is not in its bucket" in await site.run(enable, 1)
+    site.buckets[2] = site.objects
+
+    new_key = add_key(site.key_file(1)).current.id
+    site.copy_keys(2)
+    problems = [each["problem"] for each in (await site.run_json("cold check", 1))["nodes"]]
+    assert problems[:2] == ["", ""]
+    assert f"lacks the key {new_key}" in problems[2]
+    site.key_file(3).unlink()
+    assert "n3 is not ready for cold storage: cannot read cold_key_file" in await site.run(
+        enable, 1
+    )
+    site.copy_keys(3)
+
+    assert "dry run: moving" in await site.run(f"{enable} --dry-run")
+    assert not site.objects
+    site.fail_request = partial(fail, "delete", BucketDeniedError("AccessDenied"))
+    assert "AccessDenied" in await site.run(enable, 1)
+    await site.run("cold enable --after 0", 2)
+    assert (await site.run_json("cold status"))["state"] == "off"
+
+    for change in ("cold_after=1d cold_recall=yes", "cold_pack_bytes=1K", "cold_pack_bytes=1G"):
+        assert "settings.cold_" in await site.run(f"settings set {change}", 2)
+
+
+async def test_move_outage_and_recall(site: ColdSite) -> None:
+    """Status, alarms and metrics follow the bodies into the bucket, through faults, and back."""
+    async with AsyncClient(site.address, insecure=True) as mail:
+        await mail.create_account("alice")
+        for number in range(3):
+            await mail.deliver(b"Subject: %d\r\n\r\n%s" % (number, b"text " * 2000), to=["alice"])
+    await site.run("settings set cold_pack_wait=1ms cold_grace=1s")
+    await site.run("cold enable --after 1ms")
+    await site.wait_for("cold status", "MOVING after=1ms bodies=3 ")
+    await site.run("cold pause")
+    status = await site.run_json("cold status")
+    assert (status["state"], status["problems"]) == ("paused", [])
+    assert status["keys"] == [{"key": site.keys.current.id, "packs": status["packs"]}]
+    assert status["bucket_bytes"] == sum(len(v) for k, v in site.objects.items() if "shard-" in k)
+    leader = site.registries[int(status["shards"][0]["leader"][1:])]
+    assert leader.get_sample_value("mailraft_cold_bodies", {"shard": "1"}) == 3
+
+    site.fail_request = partial(fail, "", BucketUnavailableError("Connection refused"))
+    await site.wait_for("cold status", "n3: Connection refused")
+    await site.wait_for("alarm list", "n3 cannot read cold storage: Connection refused")
+    assert site.registries[3].get_sample_value("mailraft_cold_access_failed") == 1
+    site.fail_request = lambda _: None
+    site.buckets[3] = {}
+    assert "the bucket is wrong" in await site.run("cold status", 1)
+    site.buckets[3] = site.objects
+    site.key_file(3).unlink()
+    create_key_file(site.key_file(3))
+    assert f"n3: cold_key_file lacks the key {site.keys.current.id}" in await site.run(
+        "cold status", 1
+    )
+    site.copy_keys(3)
+    await site.wait_for("cold status", "problems=0")
+
+    assert "recalling bodies=3" in await site.run("cold recall --dry-run")
+    assert (await site.run_json("cold status"))["state"] == "paused"
+    assert "recalled bodies=3" in await site.run("cold recall --wait")
+    assert (await site.run_json("cold status"))["cold_bodies"] == 0
+    await site.wait_for("cold status", "OFF")
+    assert not site.objects
