@@ -43,10 +43,10 @@ class NodeUsage:
     cpu_s: float = 0.0
 
 
-def measure_directory_mib(directory: Path) -> float:
+def measure_directory_mib(directory: Path, pattern: str = "*") -> float:
     """Return the allocated size of the files in a directory, which includes preallocated space."""
     blocks = 0
-    for path in directory.rglob("*"):
+    for path in directory.rglob(pattern):
         with suppress(FileNotFoundError):  # A compaction may have deleted the file.
             blocks += path.stat().st_blocks
     return blocks * 512 / MIB

@@ -12,8 +12,8 @@ MAILS ?= 5000
 
 # What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
 # or a program that is not installed.
-ALL_SUITES := test-slow cluster faults witness-faults quorum backup runbooks alerts doctor setup upgrade interop logins mail-clients hosts \
-	migration rspamd
+ALL_SUITES := test-slow cluster faults witness-faults cold-storage quorum backup runbooks alerts doctor setup \
+	upgrade interop logins mail-clients hosts migration rspamd
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
@@ -27,6 +27,7 @@ SMOKE_TESTS := \
 	tests/system/witness/test_witness_failures.py::test_lagging_node_takes_over \
 	tests/system/cluster/test_backup.py \
 	tests/system/backup/test_bucket.py::test_a_destroyed_cluster_is_restored_from_the_bucket \
+	tests/system/cold/test_cold_restore.py::test_cold_bodies_survive_the_cluster \
 	tests/compat/upgrade/test_upgrade.py::test_rolling_upgrade_and_rollback
 
 # Run the tests that match a marker expression. Tests of real processes run one at a time, because
@@ -43,7 +44,7 @@ test-slow: $(VENV) ## the tests that `make test` leaves out because they are mar
 	@$(call run_tests,slow)
 
 .PHONY: smoke
-smoke: $(VENV) ## a short selection from the fault, quorum, backup and upgrade suites
+smoke: $(VENV) ## a short selection from the fault, quorum, backup, cold storage and upgrade suites
 	@$(PYTEST) $(SMOKE_TESTS)
 
 .PHONY: cluster
@@ -57,6 +58,10 @@ faults: $(VENV) ## kills, partitions, power loss and disk faults in real cluster
 .PHONY: witness-faults
 witness-faults: $(VENV) ## failures, replacement and promotion with two nodes and a witness
 	@$(PYTEST) tests/system/witness
+
+.PHONY: cold-storage
+cold-storage: $(VENV) ## kills, outages, deletion, recall and restores with cold bodies in SeaweedFS
+	@$(PYTEST) tests/system/cold -rs
 
 .PHONY: quorum
 quorum: $(VENV) ## every consistency level under faults, with a check of the recorded histories

@@ -17,7 +17,7 @@ from bench.figures import ROOT
 FILE_VARIABLE = "BENCH_MESSAGES_FILE"
 _FIRST_LINE = b"Received: by compare with number %d\r\n"
 MIN_BYTES, MAX_BYTES = 1024, 16 * 1024
-SHARED_CORPUS = ROOT.parent / "shared" / "corpus"
+SHARED_CORPUS = Path(os.environ.get("CORPUS") or ROOT.parent / "shared" / "corpus")
 # The messages of a large mailbox are numbered from here, so that they differ from all others.
 _FIRST_OF_LARGE_MAILBOX = 1_000_000_000
 

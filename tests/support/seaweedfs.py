@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -10,7 +11,8 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -105,10 +107,15 @@ class SeaweedFs:
 
     async def count_requests(self) -> Counter[str]:
         """Return the number of S3 requests of each type since the server last started."""
-        scrape = await metrics.scrape(f"127.0.0.1:{self._metrics_port}")
-        assert scrape.samples, "SeaweedFS did not send its metrics"
+        scrape = metrics.Scrape(samples=metrics.parse(await asyncio.to_thread(self._read_metrics)))
         totals = scrape.sum_by("SeaweedFS_s3_request_total", "type")
         return Counter({name: int(total) for name, total in totals.items()})
+
+    def _read_metrics(self) -> str:
+        # metrics.scrape cannot read a response that is sent in chunks.
+        with closing(HTTPConnection("127.0.0.1", self._metrics_port, timeout=60)) as connection:
+            connection.request("GET", "/metrics")
+            return connection.getresponse().read().decode()
 
     def open(self, prefix: str) -> S3Bucket:
         return S3Bucket(f"s3://{BUCKET}/{prefix}", load_aws_config(os.environ))

@@ -1,0 +1,50 @@
+"""Clusters whose nodes keep cold bodies in SeaweedFS, and the summary of `make cold-storage`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from tests.system.cold.cold_site import COLD_URL, ColdSite
+from tests.system.faults.conftest import cache_bytecode  # noqa: F401 - an automatic fixture
+from tests.system.faults.rows import ROWS, format_table
+from tests.system.witness.layout import wait_until_replicated
+
+from mailraft.cluster.backup.stores.key_file import create_key_file
+from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from seaweedfs import SeaweedFs, run_seaweedfs
+
+WITH_WITNESS = LocalOptions(nodes=2, witnesses=1, shards=2)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print the table of the scenarios that ran under load."""
+    if ROWS:
+        terminalreporter.section("cold storage")
+        for line in format_table():
+            terminalreporter.line(line)
+
+
+@pytest.fixture
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SeaweedFs]:
+    """Yield a running S3 server, whose endpoint and credentials all child processes inherit."""
+    with run_seaweedfs(tmp_path / "weed", monkeypatch) as running:
+        yield running
+
+
+@pytest.fixture
+async def site(
+    server: SeaweedFs, tmp_path: Path, request: pytest.FixtureRequest
+) -> AsyncIterator[ColdSite]:
+    """Yield a cluster with empty accounts. A test may pass its LocalOptions as a parameter."""
+    key_file = tmp_path / "mail.key"
+    create_key_file(key_file)
+    options = getattr(request, "param", WITH_WITNESS)
+    options = replace(options, cold_url=COLD_URL, cold_key_file=key_file)
+    async with LocalCluster(tmp_path / "cluster", options) as cluster:
+        await wait_until_replicated(cluster)
+        created = ColdSite(cluster, server, key_file)
+        await created.create_accounts()
+        yield created
