@@ -46,7 +46,7 @@ from mailraft.node.engine.records import AppliedPosition, ReplicaMetadata, Store
 from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.snapshot import SnapshotSink, SnapshotSource
 from mailraft.node.engine.view import StateView
-from mailraft.node.engine.writes import execute_write, put_group
+from mailraft.node.engine.writes import check_no_restored_body, execute_write, put_group
 
 # Every replica is created with an implicit first entry (pysyncobj's index 1), and its log starts
 # after that entry.
@@ -362,6 +362,8 @@ class Store:
             execute_write(self._backend, self._generations, batch, state, write)
             if isinstance(write, ApplyWrite):
                 applied.append((state, write))
+            elif applied:
+                check_no_restored_body(applied)
         sequence = self._write(batch)
         for state, applying in applied:
             self._generations.update_cache(state, applying.effects)

@@ -10,6 +10,7 @@ engine: no effect refers to it, and snapshots include it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final, assert_never
 
@@ -86,6 +87,19 @@ def execute_write(
             _put_applied(batch, state)
         case _:
             assert_never(write)
+
+
+def check_no_restored_body(applied: Iterable[tuple[GroupState, ApplyWrite]]) -> None:
+    """Raise InvalidWriteError if a batch that continues with a log write has restored a body.
+
+    Log compaction reads the deletion markers from the store and not from the batch, so it would
+    delete the body again.
+    """
+    for state, write in applied:
+        if any(type(effect) is RestoreBody for effect in write.effects):
+            raise _invalid_write_error(
+                state, "a log write cannot follow a restored body in a batch"
+            )
 
 
 def put_group(batch: WriteBatchBuilder, state: GroupState) -> None:

@@ -14,7 +14,8 @@ from engine_machines import (
     command,
     create_machine,
 )
-from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase, Put
+from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase, Put, RestoreBody
+from mailraft.node.engine.errors import InvalidWriteError
 from mailraft.node.engine.files.checksum import chain_digest
 
 
@@ -56,6 +57,31 @@ def test_waiting_bodies_outlive_a_restart(tmp_path: Path, kind: str) -> None:
     store = machine.restart()
     store.write([base(3)])
     assert store.body(GROUP, 2, 0) is None
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("compacted", [1, 2], ids=["in the log", "compacted"])
+def test_a_restored_body_survives_compaction(tmp_path: Path, kind: str, compacted: int) -> None:
+    """Restoring a body cancels its pending deletion, and does not depend on the carried copy."""
+    machine = create_machine(kind, tmp_path)
+    machine.store.write([append(command(2, b"one"), command(3), command(4, b"other", b"one"))])
+    machine.store.write([apply(2), apply(3, DeleteBody(2, 0))])
+    machine.store.write([base(compacted)])
+    restore = apply(4, RestoreBody(2, 0, 1), DeleteBody(4, 1))
+    with pytest.raises(InvalidWriteError, match="cannot follow a restored body"):
+        machine.store.write([restore, base(4)])
+    machine.store.write([restore])
+    machine.store.flush()
+    store = machine.restart()
+    store.write([base(4)])
+    assert (store.body(GROUP, 2, 0), store.body(GROUP, 4, 1)) == (b"one", None)
+
+
+def test_a_restored_body_counts_in_the_digest() -> None:
+    """Replicas that restore different bodies have different digests."""
+    arguments = ((0, 0, 0), (1, 0, 0), (0, 1, 0), (0, 0, 1))
+    effects = (DeleteBody(0, 0), *(RestoreBody(*each) for each in arguments))
+    assert len({chain_digest(bytes(16), [effect]) for effect in effects}) == 5
 
 
 def test_a_removed_body_counts_in_the_digest() -> None:
