@@ -42,6 +42,7 @@ class PackCollector:
         self._marked_history = b""
         # Why dead packs could not be deleted. It outlasts the step, because passes are infrequent.
         self.problem = ""
+        self._has_pass_failed = False
 
     def take_repack_candidates(self) -> list[bytes]:
         """Return and forget the packs that were found to need repacking.
@@ -92,7 +93,7 @@ class PackCollector:
     async def _examine_page(self, session: LeaderSession, now_ms: int) -> None:
         key_id = (await session.open_bucket()).keys.current.id
         if not self._cursor:
-            self._pass_ms = now_ms
+            self._pass_ms, self._has_pass_failed = now_ms, False
         page = list(islice(rows.scan_packs(session.view, self._cursor), PACKS_PER_STEP))
         # The cursor advances first, so that a pack whose deletion fails does not block the others.
         self._cursor = page[-1][0] if len(page) == PACKS_PER_STEP else b""
@@ -102,6 +103,8 @@ class PackCollector:
                 self._candidates[pack_id] = None
         await _seal_interrupted(session, page, now_ms)
         await self._delete_dead(session, page, now_ms)
+        if not self._cursor and not self._has_pass_failed:
+            self.problem = ""
 
     async def _delete_dead(self, session: LeaderSession, page: _Page, now_ms: int) -> None:
         """Delete the dead packs whose grace period has ended, and then remove their records."""
@@ -114,9 +117,8 @@ class PackCollector:
         try:
             await objects.delete(session, object_names, "deleted")
         except BucketError as error:
-            self.problem = str(error)
+            self.problem, self._has_pass_failed = str(error), True
             raise
-        self.problem = ""
         forget = cold_pb2.ForgetPacks(packs=[pack_id for pack_id, _ in expired])
         await session.propose(cold_pb2.ColdCommand(forget_packs=forget))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 
+from cold_audit import audit_cold_storage
 from document_audit import audit_documents
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
@@ -24,7 +25,7 @@ _Members = dict[int, list[tuple[record_pb2.MessageRecord, record_pb2.MembershipR
 def audit(view: View, bodies: Iterable[_Position]) -> None:
     """Raise AssertionError at the first stored value that a full scan does not confirm.
 
-    `bodies` must list the positions of all stored bodies.
+    `bodies` must list the positions of all bodies that are stored locally.
     """
     references: Counter[_Position] = Counter()
     after = ""
@@ -36,7 +37,7 @@ def audit(view: View, bodies: Iterable[_Position]) -> None:
             break
     references += _count_deleted_account_references(view)
     references += _count_part_references(view)
-    _audit_bodies(view, references, set(bodies))
+    _audit_bodies(view, references, set(bodies) | audit_cold_storage(view))
     _audit_requests(view)
     audit_documents(view)
 

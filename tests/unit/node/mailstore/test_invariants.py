@@ -25,8 +25,8 @@ def read_docstrings(file: str) -> dict[str, str]:
 
 
 def test_all_invariants_have_a_row() -> None:
-    """The page lists invariants 1 to 20, each with at least one test."""
-    assert list(ROWS) == list(range(1, 21))
+    """The page lists invariants 1 to 22, each with at least one test."""
+    assert list(ROWS) == list(range(1, 23))
     assert all(ROWS.values())
 
 
