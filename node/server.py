@@ -524,7 +524,14 @@ class NodeServer:
         control_pb2_grpc.add_ControlServiceServicer_to_server(control, server)
         audit_service_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
         backup_service_pb2_grpc.add_BackupServiceServicer_to_server(
-            BackupService(self, runtime, self._lag.recent_lag_ms, self.cold_access), server
+            BackupService(
+                self,
+                runtime,
+                self._lag.recent_lag_ms,
+                self.cold_access,
+                hold_log=self.cold.reclaimer.hold_log,
+            ),
+            server,
         )
         recovery_service_pb2_grpc.add_RecoveryServiceServicer_to_server(recovery, server)
         inspect_service_pb2_grpc.add_InspectServiceServicer_to_server(inspection, server)

@@ -64,9 +64,14 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         lag_ms: Callable[[], float],
         cold: ColdAccess | None = None,
         run_in_thread: RunInThread = asyncio.to_thread,
+        hold_log: Callable[[GroupId, int], None] = lambda _group, _index: None,
     ) -> None:
-        """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
-        self._node, self._lag_ms = node, lag_ms
+        """Create the service.
+
+        `lag_ms` returns the current event loop lag, for throttling. `hold_log` receives the index
+        after which a backup stream reads the log.
+        """
+        self._node, self._lag_ms, self._hold_log = node, lag_ms, hold_log
         self._cold, self._run_in_thread = cold or ColdAccess(ColdOptions()), run_in_thread
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._busy = False
@@ -169,6 +174,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
     async def _read_entries(self, request: pb.ReadLogRequest) -> AsyncIterator[pb.ReadLogResponse]:
         group, index = request.group, request.after_index
         time_ms = await self._catch_up(group)
+        self._hold_log(group, index)
         last, version = self._store.applied(group)[0], self._version(group)
         log, throttle = self._store.log(group), Throttle(self._lag_ms, request.bytes_per_s)
         while index < last:

@@ -1,8 +1,9 @@
 """Returns the disk space of moved bodies to the file system, on leaders and followers alike.
 
-Two things hold that space. A body is kept for as long as its entry is in the log, which a quiet
-shard would not compact for months. RocksDB then keeps it in a blob file until garbage collection.
-The same applies to the second copy of a recalled body, which the recalling entry carries.
+Three things hold that space. A body is kept for as long as its entry is in the log, which a quiet
+shard would not compact for months. RocksDB then keeps it in a blob file until garbage collection,
+and in the write-ahead log until all memtables are flushed. The same applies to the second copy of a
+recalled body, which the recalling entry carries.
 """
 
 from __future__ import annotations
@@ -23,9 +24,11 @@ from mailraft.node.runtime.loop import Runtime, now_s
 
 log = logging.getLogger(__name__)
 
-# An entry is released one round after it was seen. That gives `backup stream` time to archive
-# recent entries, which only a recall or a restore releases.
+# An entry is released one round after it was seen, so that a follower that lags slightly needs no
+# snapshot. Only a recall or a restore releases such recent entries.
 ROUND_S = 10.0
+# The entries that `backup stream` has not read are kept for this long after its last request.
+HOLD_S = 600.0
 # The pause after a garbage collection is at least this many times its duration.
 PAUSE_FACTOR = 5
 
@@ -36,6 +39,7 @@ class Reclaimer:
     def __init__(self, runtime: Runtime, replicas: Callable[[], Iterable[Replica]]) -> None:
         self._runtime, self._replicas = runtime, replicas
         self._releasable: dict[GroupId, int] = {}
+        self._holds: dict[GroupId, tuple[int, float]] = {}  # The index, and the end of the hold.
         # The base of the log and the size of the cold bodies, at the last garbage collection.
         self._collected: dict[GroupId, tuple[int, int]] = {}
 
@@ -51,12 +55,19 @@ class Reclaimer:
             except (CorruptionError, DiskError) as error:
                 log.warning("cannot reclaim the disk space of cold bodies now: %s", error)
 
+    def hold_log(self, group: GroupId, index: int) -> None:
+        """Record that a backup stream needs the entries after `index`. Log limits still apply."""
+        self._holds[group] = index, now_s() + HOLD_S
+
     def release_logs(self) -> None:
         """Have each log compacted through the entries that the last call found releasable."""
         earlier, self._releasable = self._releasable, {}
         for replica in self._list_running():
             index = self._releasable[replica.group] = _find_releasable_index(replica)
             index = min(index, earlier.get(replica.group, 0))
+            held_index, until_s = self._holds.get(replica.group, (0, 0.0))
+            if now_s() < until_s:
+                index = min(index, held_index)
             if index > self._runtime.store.log_range(replica.group)[0]:
                 self._runtime.submit(ReleaseLog(replica.group, index))
 
@@ -72,6 +83,7 @@ class Reclaimer:
             return False
         if await asyncio.to_thread(store.collect_garbage, GARBAGE_RATIO):
             return True
+        await asyncio.to_thread(store.flush_memtables)
         self._collected = current
         return False
 

@@ -149,6 +149,9 @@ class Backend(Protocol):
         and raises DiskError.
         """
 
+    def flush_memtables(self) -> None:
+        """Write the memtables to tables. The call blocks on the disk, and raises DiskError."""
+
     def compact(self) -> None:
         """Flush the memtables and rewrite all tables without their deleted rows.
 

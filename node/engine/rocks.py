@@ -292,6 +292,16 @@ class RocksBackend:
             except Exception as error:
                 raise self._on_write_error("collect garbage", error) from error
 
+    def flush_memtables(self) -> None:
+        with self._collecting:
+            if self._db is None:
+                return
+            try:
+                for name in keys.COLUMN_FAMILIES:
+                    self._families[name].flush(wait=True)
+            except Exception as error:
+                raise self._on_write_error("flush the memtables", error) from error
+
     def compact(self) -> None:
         with self._collecting:
             if self._db is None:

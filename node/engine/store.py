@@ -477,6 +477,13 @@ class Store:
         """
         return self._backend.collect_garbage(share)
 
+    def flush_memtables(self) -> None:
+        """Write the memtables to tables, which frees the write-ahead log and the bodies in it.
+
+        Make the call on a worker thread. Raises DiskError or NoSpaceError.
+        """
+        self._backend.flush_memtables()
+
     def compact(self) -> None:
         """Return the space of discarded log entries and their bodies to the file system.
 
