@@ -11,10 +11,10 @@ reject writes once their clock has been advanced by seven days.
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from random import Random
 
 from prometheus_client import CollectorRegistry
 
@@ -35,6 +35,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.housekeeper import Housekeeper
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 from mailraft.wire.encryption import EncryptionKey, KeyRing
 from memory_bucket import MemoryBucket
@@ -78,6 +79,7 @@ class ColdCluster:
         self.key_file.write_bytes(self.keys.encode())
         self.reserve = DiskReserve(bytes_max=1 << 20)
         self.clock_offset_ms = 0
+        self._rng = Random(1)
         self.running: dict[int, NodeServer] = {}
         self.registries: dict[int, CollectorRegistry] = {}
 
@@ -91,7 +93,10 @@ class ColdCluster:
 
         class ManualNode(NodeServer):
             def wall_ms(self) -> int:
-                return time.time_ns() // 1_000_000 + cluster.clock_offset_ms
+                return super().wall_ms() + cluster.clock_offset_ms
+
+            def stamp_ms(self) -> int:
+                return self.wall_ms()
 
             def _replicas_to_maintain(self) -> Iterable[Replica]:
                 return ()
@@ -107,6 +112,8 @@ class ColdCluster:
             cold=cold or shared,
         )
         node = ManualNode(options=options, maps=ClusterMaps(self.map, number))
+        # A leader would take a jump of the clock for skew until its peers have reported it too.
+        node._clocks.wall_ms = lambda: NodeServer.wall_ms(node)
         await node.start()
         self.running[number] = node
 
@@ -153,6 +160,24 @@ class ColdCluster:
 
     def list_packs(self) -> list[cold_pb2.PackRecord]:
         return [record for _, record in rows.scan_packs(self.replica.view)]
+
+    async def add_mail(
+        self, count: int, *, account: str = "alice", size_bytes: int = 500
+    ) -> list[str]:
+        """Append incompressible messages, and return their IDs. The account is created first."""
+        with suppress(errors.AccountExistsError):
+            await self.mail.create_account(account)
+        ids = []
+        for _ in range(count):
+            message = b"Subject: old mail\r\n\r\n" + self._rng.randbytes(size_bytes)
+            ids += [each.message_id for each in await self.mail.append(account, [message])]
+        return ids
+
+    async def list_mail(self, account: str = "alice") -> list[bytes]:
+        """Return the content of the messages in an account's inbox, by ascending UID."""
+        messages = [each async for each in self.mail.iter_messages(account, "INBOX")]
+        messages.sort(key=lambda each: each.memberships[0].uid)
+        return [await self.mail.fetch_body(account, each.id) for each in messages]
 
     def advance_clock(self, duration_ms: int) -> None:
         self.clock_offset_ms += duration_ms

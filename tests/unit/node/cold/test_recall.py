@@ -1,0 +1,164 @@
+"""Tests of recalling and repacking cold bodies, on real nodes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from cold_cluster import MINUTE_MS, ColdCluster, run_cold_cluster
+from mailraft.internal.v1 import cold_pb2
+from mailraft.node.cold import disk_check, pack_reader, recall
+from mailraft.node.cold.session import LeaderSession
+from mailraft.node.mailstore import rules
+from mailraft.wire import errors
+from mailraft.wire.encryption import SEGMENT_BYTES, EncryptionKey, KeyRing, read_key_id
+from three_nodes import wait_until
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[ColdCluster]:
+    """Run one node with a bucket."""
+    async with run_cold_cluster(tmp_path) as running:
+        yield running
+
+
+async def delete_dead_packs(cluster: ColdCluster) -> None:
+    """Let the grace period pass, and run the steps that are due."""
+    cluster.advance_clock(2 * cluster.policy.cold_grace_ms)
+    await cluster.settle()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("witness", [False, True])
+async def test_a_recall_survives_a_change_of_leader(tmp_path: Path, witness: bool) -> None:
+    """Every full replica ends with exactly its original bodies, and the bucket is empty."""
+    async with run_cold_cluster(tmp_path, 3, witness=witness) as cluster:
+        await cluster.add_mail(12, size_bytes=1_000)
+        before, full = cluster.list_local_bodies(), (1, 2) if witness else (1, 2, 3)
+        cluster.policy.cold_pack_bytes = 4_000
+        await cluster.move_all()
+        assert not any(map(cluster.list_local_bodies, full))
+        cluster.policy.cold_after_ms, cluster.policy.cold_recall = 0, True
+        await cluster.shard.step()
+        assert cluster.state.bodies == 8
+        first = cluster.leader
+        await cluster.stop(first)
+        await cluster.start(first)
+        await cluster.recall_all()
+        await cluster.drop_local_copies()
+        assert all(cluster.list_local_bodies(number) == before for number in full)
+        await delete_dead_packs(cluster)
+        assert not cluster.objects
+
+
+@pytest.mark.slow
+async def test_a_step_of_an_earlier_term_proposes_nothing(tmp_path: Path) -> None:
+    """A node that leads again must not save a cursor that another leader has invalidated."""
+    async with run_cold_cluster(tmp_path, 2) as cluster:
+        session = LeaderSession(cluster.node.cold.context, cluster.replica)
+
+        def leads_again() -> bool:
+            leadership = session.replica.leadership
+            if leadership.leading and leadership.term > session.term:
+                return True
+            if cluster.leader:
+                cluster.node._runtime.transfer_all_leadership()
+            return False
+
+        await wait_until(leads_again)
+        with pytest.raises((errors.NotLeaderError, errors.NoLeaderError)):
+            await session.propose(cold_pb2.ColdCommand(save_progress=cold_pb2.MoveProgress()))
+
+
+async def test_recalled_bodies_can_be_moved_again(
+    cluster: ColdCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This recall comes before the log has released the original copies."""
+    monkeypatch.setattr(recall, "COMMAND_BODIES_MAX", 2)
+    await cluster.add_mail(5)
+    before = cluster.list_local_bodies()
+    await cluster.shard.move_now(list(before))
+    await cluster.recall_all()
+    await cluster.drop_local_copies()
+    assert cluster.list_local_bodies() == before
+    for _ in range(2):
+        await cluster.move_all()
+        assert cluster.state.bodies == 5
+        await cluster.recall_all()
+
+
+async def test_a_recall_pauses_before_a_disk_is_full(
+    cluster: ColdCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """New mail is still accepted, and the recall continues when there is space."""
+    await cluster.add_mail(2)
+    await cluster.move_all()
+    with monkeypatch.context() as patch:
+        patch.setattr(disk_check, "RESERVE_FACTOR", 1 << 40)
+        cluster.policy.cold_after_ms, cluster.policy.cold_recall = 0, True
+        await cluster.settle()
+        assert "paused, because node n1 has only" in cluster.shard.problem
+        assert cluster.state.bodies == 2
+        await cluster.add_mail(1)
+    await cluster.recall_all()
+    assert not cluster.shard.problem
+
+
+async def test_a_recall_saves_what_it_can_from_a_faulty_bucket(cluster: ColdCluster) -> None:
+    """A missing pack blocks no other, and damage costs only the bodies in its segment."""
+    await cluster.add_mail(9, size_bytes=SEGMENT_BYTES)
+    before = await cluster.list_mail()
+    cluster.policy.cold_pack_bytes = 3 * SEGMENT_BYTES
+    await cluster.move_all()
+    intact, (missing, damaged, _) = dict(cluster.objects), cluster.objects
+    del cluster.objects[missing]
+    cluster.objects[damaged] = intact[damaged][:-1]
+    cluster.policy.cold_after_ms, cluster.policy.cold_recall = 0, True
+    await cluster.settle()
+    assert cluster.state.bodies == 4
+    assert missing in cluster.shard.problem or damaged in cluster.shard.problem
+    cluster.objects.update(intact)
+    cluster.advance_clock(pack_reader.RETRY_AFTER_MS)
+    await cluster.recall_all()
+    assert not cluster.shard.problem
+    assert await cluster.list_mail() == before
+
+
+async def test_deleted_mail_leaves_the_bucket(cluster: ColdCluster) -> None:
+    """The remaining bodies of two packs are merged into one, and keep their summaries."""
+    await cluster.mail.create_account("alice", undelete_window_ms=MINUTE_MS)
+    ids = await cluster.add_mail(8, size_bytes=1_000)
+    kept = (await cluster.list_mail())[1::2]
+    cluster.policy.cold_pack_bytes = 4_000
+    cluster.policy.cold_repack_after_ms = MINUTE_MS
+    await cluster.move_all()
+    old = set(cluster.objects)
+    await cluster.mail.expunge_messages("alice", ids[::2])
+    for duration_ms in (2 * MINUTE_MS, 2 * rules.BODY_GRACE_MS):
+        cluster.advance_clock(duration_ms)
+        await cluster.run_maintenance()
+    summary_bytes, cluster.policy.cold_pack_bytes = cluster.state.summary_bytes, 10_000
+    for _ in range(2):
+        await delete_dead_packs(cluster)
+    [record] = cluster.list_packs()
+    assert (len(old), record.live_bodies, record.live_bytes) == (2, 4, record.content_bytes)
+    assert set(cluster.objects) - old == set(cluster.objects) == {record.name}
+    assert cluster.state.summary_bytes == summary_bytes > 0
+    assert await cluster.list_mail() == kept
+
+
+async def test_packs_under_an_old_key_are_repacked(cluster: ColdCluster) -> None:
+    """Afterwards the old key can be removed, even while moving is paused."""
+    await cluster.add_mail(3)
+    before = await cluster.list_mail()
+    await cluster.move_all()
+    cluster.policy.cold_after_ms, key = 0, EncryptionKey.generate()
+    cluster.key_file.write_bytes(KeyRing((*cluster.keys.keys, key)).encode())
+    for _ in range(2):
+        await delete_dead_packs(cluster)
+    assert [read_key_id(data) for data in cluster.objects.values()] == [key.id]
+    cluster.key_file.write_bytes(KeyRing((key,)).encode())
+    await cluster.recall_all()
+    assert await cluster.list_mail() == before
