@@ -127,6 +127,10 @@ class KeyRing:
         segments = _split(memoryview(data), _SEALED_BYTES, first, start + len(data) == file_bytes)
         return self._decrypt_segments(name, header, segments)
 
+    def can_decrypt(self, header: bytes) -> bool:
+        """Return whether the ring has the key that a header names. See `read_key_id` for errors."""
+        return read_key_id(header) in (each.id for each in self.keys)
+
     def find(self, header: bytes) -> EncryptionKey:
         """Return the key of the file that has this header. Raises the same errors as `decrypt`."""
         key_id = read_key_id(header)

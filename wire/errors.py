@@ -430,6 +430,14 @@ class ReplyFullError(ResourceExhaustedError):
     retryable = True
 
 
+class ColdStorageUnavailableError(ResourceExhaustedError):
+    """The message body is in cold storage, which is unavailable; retry later."""
+
+    reason = error_pb2.ERROR_REASON_COLD_STORAGE_UNAVAILABLE
+    retryable = True
+    retry_after_default_ms = 1000
+
+
 class FailedPreconditionError(MailraftError):
     """The operation is not allowed in the current state of the system."""
 
@@ -500,6 +508,12 @@ class FeatureNotEnabledError(FailedPreconditionError):
     """The cluster's feature level is too low; upgrade all nodes and finalize the upgrade."""
 
     reason = error_pb2.ERROR_REASON_FEATURE_NOT_ENABLED
+
+
+class ColdReadDeferredError(FailedPreconditionError):
+    """The message body is in cold storage; repeat the request without defer_cold_read."""
+
+    reason = error_pb2.ERROR_REASON_COLD_READ_DEFERRED
 
 
 class InvalidArgumentError(MailraftError):

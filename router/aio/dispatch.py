@@ -32,7 +32,7 @@ from mailraft.router.aio.batching import (
 from mailraft.router.aio.interrupt import InterruptibleWait
 from mailraft.router.aio.nodes import AsyncClusterView, Refresh, run_query
 from mailraft.router.aio.pool import ConnectionPool
-from mailraft.router.core import local_map
+from mailraft.router.core import cold_reads, local_map
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
 from mailraft.router.core.compatibility import replace_unsupported_level
@@ -211,7 +211,11 @@ class Dispatcher:
                 if local_response is not None:
                     return local_response
         try:
-            return await self._call_shard(method, request, end_s)
+            if not cold_reads.may_defer(request):
+                return await self._call_shard(method, request, end_s)
+            with cold_reads.DeferredColdRead(request):
+                return await self._call_shard(method, request, end_s)
+            return await self._call_shard(method, request, end_s, is_cold=True)
         except errors.CommitUnknownError as error:
             raise make_commit_unknown(error, getattr(request, "request_id", b"")) from None
 
@@ -250,8 +254,15 @@ class Dispatcher:
 
         replace_unsupported_level(request, self.table.topology, self._capabilities)
         destination = self._find_destination(self.table.topology, method, request)
-        call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
-        responses, response = await self.run(call, start_stream)
+        started = None
+        if cold_reads.may_defer(request):
+            with cold_reads.DeferredColdRead(request):
+                call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
+                started = await self.run(call, start_stream)
+            destination = cold_reads.to_cold_destination(destination)
+        responses, response = started or await self.run(
+            RoutedCall(nodes.balancer, destination, end_s, stream=True), start_stream
+        )
         try:
             while response is not None:
                 yield response
@@ -303,7 +314,9 @@ class Dispatcher:
 
     # ---- calls to one shard ----------------------------------------------------------------------
 
-    async def _call_shard(self, method: ApiMethod, request: Message, end_s: float) -> Message:
+    async def _call_shard(
+        self, method: ApiMethod, request: Message, end_s: float, *, is_cold: bool = False
+    ) -> Message:
         topology = self.table.topology
         replace_unsupported_level(request, topology, self._capabilities)
         destination = self._find_destination(topology, method, request)
@@ -318,6 +331,9 @@ class Dispatcher:
             and size_bytes <= SMALL_REQUEST_MAX_BYTES
         )
         hedge_key = (method.name, level) if is_hedgeable(destination, method) else None
+        if is_cold:
+            destination = cold_reads.to_cold_destination(destination)
+            is_batched, hedge_key = False, None
         small_call, outcome = SmallCall(method, request, size_bytes, ""), None
         if is_batched:
             outcome = await self._fast_path.send(

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import grpc
 
 from mailraft.router.blocking.nodes import BlockingClusterView
+from mailraft.router.core import cold_reads
 from mailraft.router.core.attempts import Destination, ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
 from mailraft.router.core.compatibility import replace_unsupported_level
@@ -60,6 +61,10 @@ class BlockingDispatcher:
 
     def unary(self, method: ApiMethod, request: Any, end_s: float) -> Any:
         """Send a unary request and return its response, retrying until the deadline `end_s`."""
+        if cold_reads.may_defer(request):
+            with cold_reads.DeferredColdRead(request):
+                return self._call_shard(method, request, end_s)
+            return self._call_shard(method, request, end_s, is_cold=True)
         if method.route is not Route.EVERY_SHARD or not self._direct:
             return self._call_shard(method, request, end_s)
         listing = AccountListing(self.nodes.balancer.table, request, end_s)
@@ -171,13 +176,17 @@ class BlockingDispatcher:
             self.nodes.balancer.table.topology.find_shard(account_id) if self._direct else CLUSTER
         )
 
-    def _call_shard(self, method: ApiMethod, request: Any, end_s: float) -> Any:
+    def _call_shard(
+        self, method: ApiMethod, request: Any, end_s: float, *, is_cold: bool = False
+    ) -> Any:
         nodes, destination = self.nodes, self._prepare(method, request)
         hedge_key = (
             (method.name, encode_request_level(request))
             if is_hedgeable(destination, method)
             else None
         )
+        if is_cold:
+            destination, hedge_key = cold_reads.to_cold_destination(destination), None
         call = RoutedCall(nodes.balancer, destination, end_s, hedge_key=hedge_key)
         return self.run(call, lambda attempt: nodes.send_attempt(call, attempt, method, request))
 

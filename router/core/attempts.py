@@ -72,6 +72,11 @@ _TIMED_OUT = (AttemptTimeoutError, errors.CommitUnknownError, errors.DeadlineExc
 # An attempt that had too little time ends with these errors. An earlier rejection is more useful to
 # the caller.
 _UNINFORMATIVE = (LostError, ConnectFailedError, errors.DeadlineExceededError)
+_INFORMATIVE = (
+    errors.QuorumUnavailableError,
+    errors.ReplicaLaggingError,
+    errors.ColdStorageUnavailableError,
+)
 # These are the labels in the retry metrics for errors that have no reason in the API.
 _TRANSPORT_ERROR_LABELS: Mapping[type[errors.MailraftError], str] = {
     ConnectFailedError: "UNREACHABLE",
@@ -119,7 +124,7 @@ class AttemptHistory:
     _timeouts = 0
     _timeout_s = ATTEMPT_TIMEOUT_S  # This is the timeout of the last attempt.
     _outcome_unknown = False
-    _last_rejection: errors.MailraftError | None = None  # This is the last quorum or lag error.
+    _last_rejection: errors.MailraftError | None = None  # This is the last informative error.
 
     def __init__(self, destination: Destination, retries: RetryState) -> None:
         self.destination = destination
@@ -173,7 +178,7 @@ class AttemptHistory:
         self.needs_leader |= isinstance(error, errors.NotLeaderError)
         if isinstance(error.detail, error_pb2.ReplicaLagging):
             self.fresher_replica_id = error.detail.fresher_replica_id
-        if isinstance(error, errors.QuorumUnavailableError | errors.ReplicaLaggingError):
+        if isinstance(error, _INFORMATIVE):
             self._last_rejection = error
         out_of_time = remaining_s <= 0 or self.count >= ATTEMPTS_MAX
         if out_of_time or not self._may_retry(error, has_untried):
@@ -250,6 +255,10 @@ class AttemptHistory:
         if isinstance(error, errors.QuorumUnavailableError):
             # Another replica may already lead with a quorum. After one round, the error is final.
             return self.rounds == 0 and has_untried()
+        if isinstance(error, errors.ColdStorageUnavailableError):
+            # Another node may reach the bucket, or have the key that this one lacks.
+            is_any = self.destination.target is ReplicaTarget.ANY
+            return is_any and self.rounds == 0 and has_untried()
         if isinstance(error, errors.OverloadedError):
             # An overloaded leader is not sent more requests, but another replica may have capacity
             # for a read.

@@ -234,7 +234,11 @@ class RoutingTable:
     def record_failure(self, shard: int, address: str, error: errors.MailraftError) -> None:
         """Update the known leader of a shard after an attempt at `address` has failed."""
         if isinstance(
-            error, errors.ReplicaLaggingError | errors.ReplyFullError | errors.OverloadedError
+            error,
+            errors.ReplicaLaggingError
+            | errors.ReplyFullError
+            | errors.OverloadedError
+            | errors.ColdStorageUnavailableError,
         ):
             return
         self.forget_leader(shard, address)

@@ -39,6 +39,7 @@ class GetBlobRequest(_message.Message):
     LENGTH_BYTES_FIELD_NUMBER: _builtins.int
     ACCEPT_ZSTD_FIELD_NUMBER: _builtins.int
     ACCEPT_DICTIONARY_FIELD_NUMBER: _builtins.int
+    DEFER_COLD_READ_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     blob_id: _builtins.str
     message_id: _builtins.str
@@ -52,6 +53,10 @@ class GetBlobRequest(_message.Message):
     """Allows the response to use Content.zstd. Otherwise it uses Content.raw."""
     accept_dictionary: _builtins.int
     """The caller has all compression dictionaries up to this number (see Zstd.dictionary)."""
+    defer_cold_read: _builtins.bool
+    """Fails with COLD_READ_DEFERRED instead of waiting for a body in cold storage, which would delay
+    the other items of a batch. Nodes before 0.5.0 ignore it.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     def __init__(
@@ -65,10 +70,11 @@ class GetBlobRequest(_message.Message):
         length_bytes: _builtins.int = ...,
         accept_zstd: _builtins.bool = ...,
         accept_dictionary: _builtins.int = ...,
+        defer_cold_read: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "message_id", b"message_id", "read_options", b"read_options", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_dictionary", b"accept_dictionary", "accept_zstd", b"accept_zstd", "account_id", b"account_id", "blob_id", b"blob_id", "length_bytes", b"length_bytes", "message_id", b"message_id", "offset_bytes", b"offset_bytes", "read_options", b"read_options", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_dictionary", b"accept_dictionary", "accept_zstd", b"accept_zstd", "account_id", b"account_id", "blob_id", b"blob_id", "defer_cold_read", b"defer_cold_read", "length_bytes", b"length_bytes", "message_id", b"message_id", "offset_bytes", b"offset_bytes", "read_options", b"read_options", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["blob_id", "message_id"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
@@ -266,12 +272,15 @@ class DownloadBlobRequest(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     OFFSET_BYTES_FIELD_NUMBER: _builtins.int
     LENGTH_BYTES_FIELD_NUMBER: _builtins.int
+    DEFER_COLD_READ_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     blob_id: _builtins.str
     message_id: _builtins.str
     offset_bytes: _builtins.int
     length_bytes: _builtins.int
     """The number of bytes to read. 0 reads to the end."""
+    defer_cold_read: _builtins.bool
+    """As in GetBlobRequest. It applies only until the header has been sent."""
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     def __init__(
@@ -283,10 +292,11 @@ class DownloadBlobRequest(_message.Message):
         message_id: _builtins.str = ...,
         offset_bytes: _builtins.int = ...,
         length_bytes: _builtins.int = ...,
+        defer_cold_read: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "message_id", b"message_id", "read_options", b"read_options", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "length_bytes", b"length_bytes", "message_id", b"message_id", "offset_bytes", b"offset_bytes", "read_options", b"read_options", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "blob_id", b"blob_id", "defer_cold_read", b"defer_cold_read", "length_bytes", b"length_bytes", "message_id", b"message_id", "offset_bytes", b"offset_bytes", "read_options", b"read_options", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["blob_id", "message_id"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015

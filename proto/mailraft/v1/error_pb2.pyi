@@ -107,6 +107,11 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """Only in batches: this read was skipped because the response is full. Retry immediately in
     another batch.
     """
+    ERROR_REASON_COLD_STORAGE_UNAVAILABLE: _ErrorReason.ValueType  # 56
+    """The call needs a message body that is in cold storage, and the node cannot read the bucket now.
+    The message names the cause. Retry on another replica, or after the delay. The code is not
+    UNAVAILABLE, because the node is healthy and serves all other mail.
+    """
     ERROR_REASON_MAILBOX_NOT_EMPTY: _ErrorReason.ValueType  # 70
     """---- FAILED_PRECONDITION: do not retry until the cause is resolved. ---------------------------
 
@@ -136,6 +141,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The job has already finished."""
     ERROR_REASON_FEATURE_NOT_ENABLED: _ErrorReason.ValueType  # 80
     """Not all nodes support this feature yet. Upgrade all nodes, and then finalize the upgrade."""
+    ERROR_REASON_COLD_READ_DEFERRED: _ErrorReason.ValueType  # 81
+    """The request set defer_cold_read, and the body must be read from the bucket. Repeat the request
+    without that field.
+    """
     ERROR_REASON_BAD_FIELD: _ErrorReason.ValueType  # 100
     """--- INVALID_ARGUMENT: never retry.
 
@@ -193,7 +202,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_BLOB_CORRUPT: _ErrorReason.ValueType  # 180
     """---- DATA_LOSS: do not retry. Notify the operator. --------------------------------------------
 
-    The blob is corrupt on every replica that could be reached. Detail: BlobCorrupt.
+    The blob is corrupt on every replica that could be reached, or its object in cold storage is
+    missing or damaged. Detail: BlobCorrupt.
     """
     ERROR_REASON_DEADLINE_EXCEEDED: _ErrorReason.ValueType  # 190
     """--- DEADLINE_EXCEEDED: retry.
@@ -286,6 +296,11 @@ ERROR_REASON_REPLY_FULL: ErrorReason.ValueType  # 55
 """Only in batches: this read was skipped because the response is full. Retry immediately in
 another batch.
 """
+ERROR_REASON_COLD_STORAGE_UNAVAILABLE: ErrorReason.ValueType  # 56
+"""The call needs a message body that is in cold storage, and the node cannot read the bucket now.
+The message names the cause. Retry on another replica, or after the delay. The code is not
+UNAVAILABLE, because the node is healthy and serves all other mail.
+"""
 ERROR_REASON_MAILBOX_NOT_EMPTY: ErrorReason.ValueType  # 70
 """---- FAILED_PRECONDITION: do not retry until the cause is resolved. ---------------------------
 
@@ -315,6 +330,10 @@ ERROR_REASON_JOB_FINISHED: ErrorReason.ValueType  # 79
 """The job has already finished."""
 ERROR_REASON_FEATURE_NOT_ENABLED: ErrorReason.ValueType  # 80
 """Not all nodes support this feature yet. Upgrade all nodes, and then finalize the upgrade."""
+ERROR_REASON_COLD_READ_DEFERRED: ErrorReason.ValueType  # 81
+"""The request set defer_cold_read, and the body must be read from the bucket. Repeat the request
+without that field.
+"""
 ERROR_REASON_BAD_FIELD: ErrorReason.ValueType  # 100
 """--- INVALID_ARGUMENT: never retry.
 
@@ -372,7 +391,8 @@ ERROR_REASON_LOGIN_FAILED: ErrorReason.ValueType  # 172
 ERROR_REASON_BLOB_CORRUPT: ErrorReason.ValueType  # 180
 """---- DATA_LOSS: do not retry. Notify the operator. --------------------------------------------
 
-The blob is corrupt on every replica that could be reached. Detail: BlobCorrupt.
+The blob is corrupt on every replica that could be reached, or its object in cold storage is
+missing or damaged. Detail: BlobCorrupt.
 """
 ERROR_REASON_DEADLINE_EXCEEDED: ErrorReason.ValueType  # 190
 """--- DEADLINE_EXCEEDED: retry.
