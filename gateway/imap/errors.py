@@ -80,4 +80,8 @@ def from_store_error(error: errors.MailraftError) -> NoError:
     for error_class, code in _CODES:
         if isinstance(error, error_class):
             return NoError(" ".join(str(error).split()) or code, code)
+    if isinstance(error, errors.ColdStorageUnavailableError):
+        # The cause names the bucket, so only the node's log has it.
+        text = "The message is in cold storage, which is unavailable; try again later"
+        return NoError(text, "UNAVAILABLE")
     return NoError("The mail store is temporarily unavailable; try again later", "UNAVAILABLE")

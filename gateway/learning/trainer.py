@@ -127,6 +127,9 @@ class SpamTrainer:
                 IntegrityError,
             ) as error:
                 result, detail = "unreadable", str(error)
+            except errors.ColdStorageUnavailableError as error:
+                # The lessons about recent mail must not wait for the bucket.
+                raise TemporaryError(str(error)) from error
             else:
                 if message is None:
                     result, detail = "too_large", f"larger than {MESSAGE_MAX_BYTES} bytes"

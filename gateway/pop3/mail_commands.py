@@ -6,7 +6,7 @@ The dispatcher has checked that each message number refers to a message that is 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from itertools import islice
 from typing import Final
 
@@ -64,18 +64,25 @@ async def handle_retr(connection: Pop3Connection, number: int) -> None:
 
 async def handle_top(connection: Pop3Connection, number: int, body_lines: int) -> None:
     """Run TOP."""
-    await _send_message(connection, number, format_ok(), MessageEncoder(body_lines))
+    await _send_message(
+        connection, number, format_ok(), MessageEncoder(body_lines), header_only=not body_lines
+    )
 
 
 async def _send_message(
-    connection: Pop3Connection, number: int, status: bytes, encoder: MessageEncoder
+    connection: Pop3Connection,
+    number: int,
+    status: bytes,
+    encoder: MessageEncoder,
+    *,
+    header_only: bool = False,
 ) -> MessageContent:
     """Stream a message. The status line waits for the first chunk, so that it can be an error."""
     maildrop, output, sent_bytes = connection.maildrop, status, 0
     try:
-        content = await maildrop.open_message(number)
+        content = await maildrop.open_message(number, with_header=header_only)
         size_bytes = content.message.size_bytes
-        async for chunk in content.iter_stored_chunks(0, size_bytes):
+        async for chunk in _iter_stored_chunks(content):
             output += encoder.encode(chunk)
             sent_bytes += len(chunk)
             if encoder.is_complete or sent_bytes == size_bytes:
@@ -90,6 +97,15 @@ async def _send_message(
     maildrop.set_unreadable(number, False)
     await connection.write(output + encoder.finish())
     return content
+
+
+async def _iter_stored_chunks(content: MessageContent) -> AsyncIterator[bytes]:
+    """Yield a message, beginning with the header in its record, which needs no cold body."""
+    header, size_bytes = content.message.header, content.message.size_bytes
+    if header:
+        yield header
+    async for chunk in content.iter_stored_chunks(len(header), size_bytes - len(header)):
+        yield chunk
 
 
 async def handle_dele(connection: Pop3Connection, number: int) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, MessageView, errors
 from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.imap.mailbox.flags import SEEN
 from mailraft.gateway.imap.message.content import MessageContent
@@ -72,10 +72,11 @@ class Maildrop:
         """Return whether the store has failed at the last attempt to send a message."""
         return bool(self._unreadable[number - 1])
 
-    async def open_message(self, number: int) -> MessageContent:
+    async def open_message(self, number: int, *, with_header: bool = False) -> MessageContent:
         """Return the content of a message. Raises MessageNotFoundError if it has left the INBOX."""
+        view = MessageView.HEADER if with_header else MessageView.BASIC
         uid_set = self._listing.to_uid_set([self._listing.uids[number - 1]])
-        page = await self._client.get_messages(self._account, uid_set)
+        page = await self._client.get_messages(self._account, uid_set, view=view)
         if not page.messages:
             raise errors.MessageNotFoundError
         return MessageContent(self._client, self._account, page.messages[0])

@@ -193,6 +193,10 @@ def _convert_store_error(command: str, error: MailraftError) -> Pop3Error:
     if isinstance(error, errors.UidValidityMismatchError):
         return SessionEndedError("The INBOX was replaced; log in again", SYS_TEMP)
     log.warning("the POP3 command %s failed: %s", command, error.name)
+    if isinstance(error, errors.ColdStorageUnavailableError):
+        return CommandFailedError(
+            "The message is in cold storage, which is unavailable; try again later", SYS_TEMP
+        )
     if isinstance(error, errors.DataLossError):  # The nodes repair it from another replica.
         return CommandFailedError("The message is corrupt; try again later", SYS_TEMP)
     return CommandFailedError(

@@ -17,7 +17,12 @@ from mailraft.gateway.imap.mailbox import flags, tables, uids
 from mailraft.gateway.imap.message import values
 from mailraft.gateway.imap.message.content import CONCURRENT_READS, SINGLE_READ_MAX_BYTES, read_each
 from mailraft.gateway.imap.message.decoded import CheckpointCache
-from mailraft.gateway.imap.message.sections import HELD_MAX_BYTES, ContentItems, FetchValue
+from mailraft.gateway.imap.message.sections import (
+    HELD_MAX_BYTES,
+    ContentItems,
+    FetchValue,
+    start_first_literal,
+)
 from mailraft.v1 import change_pb2, message_pb2, message_service_pb2
 
 if TYPE_CHECKING:
@@ -77,11 +82,11 @@ async def send_messages(
             count += len(table.uids)
         return count
     header = any(not each.path and each.text.startswith("HEADER") for each in sections)
-    view = values.choose_view(names, header=header)
+    view, lacks_header = values.choose_view(names, header=header)
     sender = _SectionSender(connection, items, set_seen)
     async for page in selected.iter_pages(connection.mail, ranges, view):
         for batch in sender.split_into_batches(page):
-            count += await sender.send(batch)
+            count += await sender.send(batch, lacks_header)
     return count
 
 
@@ -163,15 +168,25 @@ class _SectionSender:
         if batch:
             yield batch
 
-    async def send(self, batch: Sequence[message_pb2.Message]) -> int:
+    async def send(self, batch: Sequence[message_pb2.Message], lacks_header: bool) -> int:
         """Send the messages that still exist, and return their number."""
         connection = self._connection
         prepared = await read_each(
-            connection.mail, connection.account, batch, self._content_items.prepare
+            connection.mail,
+            connection.account,
+            batch,
+            self._content_items.prepare,
+            add_headers=lacks_header,
         )
-        announced = []
+        announced: list[message_pb2.Message] = []
         for content, content_values in prepared:
             message = content.message
+            try:
+                await start_first_literal(content_values)
+            except errors.MailraftError:
+                if announced:
+                    await self._store_announced(announced)
+                raise
             if not self._set_seen or flags.SEEN in message.keywords:
                 await self._write_response_items(message, self._record_names, content_values)
                 self._out.write_raw(b")\r\n")

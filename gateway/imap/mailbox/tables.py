@@ -178,7 +178,8 @@ async def _read_from_store(
         for name in of_content:
             values_by_name[name][uid] = await values.CONTENT_FORMATTERS[name](content)
 
-    async for page in selected.iter_pages(mail, ranges, values.choose_view(names), consistency):
+    view, lacks_header = values.choose_view(names)
+    async for page in selected.iter_pages(mail, ranges, view, consistency):
         with_memberships = [(message, selected.get_membership(message)) for message in page]
         for name in names:
             if value := values.RECORD_FORMATTERS.get(name):
@@ -192,5 +193,6 @@ async def _read_from_store(
                 selected.account,
                 page[offset : offset + CONCURRENT_READS],
                 read_content_values,
+                add_headers=lacks_header,
             )
     return values_by_name

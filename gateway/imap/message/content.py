@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequen
 from contextlib import suppress
 from typing import TypeVar
 
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, MessageView, errors
 from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.imap.grammar.fetch import SectionSpec
 from mailraft.gateway.imap.message.line_ends import CrlfLayout
@@ -84,6 +84,18 @@ class MessageContent:
         if start + count <= len(self._prefix):
             return self._prefix[start : start + count]
         return b"".join([each async for each in self.iter_chunks(start, count)])
+
+    async def read_part_header(self, part: blob_pb2.BodyPart) -> bytes:
+        """Return the header of an attached message, without reading the rest of a small message.
+
+        The store has such a header locally even if the message is in cold storage.
+        """
+        start, count = part.header_offset_bytes, part.header_size_bytes
+        if self._stored is not None or not self._is_small or not count:
+            return await self.read(start, count)
+        begin, end, skip = (await self.read_layout()).to_stored_range(start, count)
+        # A header begins after a line ending, so the preceding byte does not affect the conversion.
+        return convert_to_crlf(await self._fetch(begin, end))[skip : skip + count]
 
     async def iter_chunks(self, start: int, count: int) -> AsyncIterator[bytes]:
         """Yield `count` bytes of the message from offset `start` in chunks, with CRLF line
@@ -223,11 +235,16 @@ async def read_each(
     account: str,
     messages: Sequence[message_pb2.Message],
     read: Callable[[MessageContent], Awaitable[T]],
+    *,
+    add_headers: bool = False,
 ) -> list[tuple[MessageContent, T]]:
     """Call `read` on the content of each message concurrently, and return contents and results.
 
-    Messages that have just been expunged are omitted.
+    Messages that have just been expunged are omitted. With `add_headers`, the fields of the view
+    HEADER are read first, so that headers and sizes need no body, which may be in cold storage.
     """
+    if add_headers:
+        await _add_headers(client, account, messages)
     pacer = _SharedPacer()
     contents = [MessageContent(client, account, each, pacer) for each in messages]
     results = await asyncio.gather(*map(read, contents), return_exceptions=True)
@@ -238,6 +255,21 @@ async def read_each(
         elif not isinstance(result, errors.MessageNotFoundError):
             raise result
     return pairs
+
+
+async def _add_headers(
+    client: AsyncClient, account: str, messages: Sequence[message_pb2.Message]
+) -> None:
+    by_id, token = {each.id: each for each in messages}, ""
+    while by_id:
+        page = await client.get_messages(
+            account, list(by_id), view=MessageView.HEADER, page_token=token
+        )
+        for each in page.messages:
+            message = by_id[each.id]
+            message.header, message.crlf_size_bytes = each.header, each.crlf_size_bytes
+        if not (token := page.next_page_token):
+            return
 
 
 def find_part(root: blob_pb2.BodyPart, path: tuple[int, ...]) -> blob_pb2.BodyPart | None:

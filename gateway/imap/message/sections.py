@@ -27,6 +27,27 @@ class StreamedLiteral(NamedTuple):
 FetchValue = bytes | StreamedLiteral
 
 
+async def start_first_literal(fetch_values: list[FetchValue]) -> None:
+    """Read the first chunk of the first streamed literal of a response, and keep it in the list.
+
+    Once a literal has been announced, an error can only close the connection. An error here, such
+    as an outage of cold storage, can still be sent as a NO response.
+    """
+    streams = (each for each in enumerate(fetch_values) if isinstance(each[1], StreamedLiteral))
+    position, literal = next(streams, (0, None))
+    if not isinstance(literal, StreamedLiteral):
+        return
+    chunks = literal.chunks()
+    first = await anext(chunks, b"")
+
+    async def resume() -> AsyncIterator[bytes]:
+        yield first
+        async for chunk in chunks:
+            yield chunk
+
+    fetch_values[position] = StreamedLiteral(literal.prefix, resume)
+
+
 class ContentItems:
     """The items of one FETCH command that require reading the bytes of a message."""
 

@@ -52,7 +52,7 @@ async def _format_part(
     ]
     if is_message:
         inner = part.parts[0]
-        header = await content.read(inner.header_offset_bytes, inner.header_size_bytes)
+        header = await content.read_part_header(inner)
         items.append(await format_envelope_paced(header, content.checkpoint))
         items.append(await _format_part(content, inner, extended, rev2))
         items.append(b"%d" % (part.body_lines or await _count_lines(content, part)))

@@ -78,12 +78,13 @@ CONTENT_FORMATTERS: dict[str, Callable[[MessageContent], Awaitable[bytes]]] = {
 }
 
 
-def choose_view(names: Collection[str], *, header: bool = False) -> MessageView:
+def choose_view(names: Collection[str], *, header: bool = False) -> tuple[MessageView, bool]:
     """Return the message view that provides the named items with the fewest further requests.
 
-    `header` means that the caller also needs the raw header.
+    `header` means that the caller also needs the raw header. The second result is true if the
+    items also need the view HEADER, because no view has both the header and the parsed metadata.
     """
-    if any(each == "PREVIEW" or each in SEARCHED_FIELDS for each in names):
-        return MessageView.FULL
     header = header or "ENVELOPE" in names or SIZE in names
-    return MessageView.HEADER if header else MessageView.BASIC
+    if any(each == "PREVIEW" or each in SEARCHED_FIELDS for each in names):
+        return MessageView.FULL, header
+    return MessageView.HEADER if header else MessageView.BASIC, False
