@@ -82,6 +82,20 @@ def extract_body_text(raw: bytes) -> str:
     return "".join(_iter_body_text(list(_walk_parts(raw[:MESSAGE_MAX_BYTES]))))
 
 
+def extract_header_text(header: bytes, charset: str) -> SearchableText:
+    """Return the named fields that extract_searchable_text returns, from the header alone.
+
+    `charset` is the result of `find_header_charset` for the whole message.
+    """
+    fields = _iter_fields(_LocatedPart(header, parse_parts(header).root), charset)
+    return SearchableText([(name, _fold_all(value)) for name, value in fields], "")
+
+
+def find_header_charset(raw: bytes) -> str:
+    """Return the charset with which a search decodes a message's header if it is not UTF-8."""
+    return _find_charset(parse_parts(raw[:MESSAGE_MAX_BYTES]).root)
+
+
 def _fold_all(text: str) -> str:
     return "".join(fold_in_pieces(text)).strip(" ")
 
@@ -137,12 +151,12 @@ def _find_charset(part: MimePart) -> str:
     return own or next(filter(None, map(_find_charset, part.parts)), "")
 
 
-def _iter_fields(message: _LocatedPart) -> Iterator[tuple[str, str]]:
+def _iter_fields(message: _LocatedPart, charset: str = "") -> Iterator[tuple[str, str]]:
     header = message.read_header().removeprefix(BYTE_ORDER_MARK)
     try:
         text = header.decode()
     except UnicodeDecodeError:
-        text = charsets.decode_with_guess(header, _find_charset(message.part))
+        text = charsets.decode_with_guess(header, charset or _find_charset(message.part))
     text = text.replace("\r\n", "\n").replace("\r", "\n")
     text = text.replace("\n ", " ").replace("\n\t", " ")
     for line in text.split("\n", FIELDS_MAX)[:FIELDS_MAX]:

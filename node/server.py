@@ -38,6 +38,7 @@ from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.disk_check import RESERVE_FACTOR
 from mailraft.node.cold.monitor import AccessMonitor
+from mailraft.node.cold.reader import ColdReader
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.cold.tasks import ColdTasks
 from mailraft.node.common.interfaces import (
@@ -186,8 +187,8 @@ class NodeServer:
             resources.callback(self._close_store)
             maps.restore_feature_level(self._store.feature_level)
             host = RaftHost(maps.node, seed=secrets.randbits(64), settings=options.consensus)
-            metrics = NodeMetrics(options.registry)
-            metrics.native_core.set(not core.unavailable_reason)
+            metrics = _new_metrics(options.registry)
+            self.cold_reader = ColdReader(self.cold_access, metrics.cold, now_s)
             self._runtime = runtime = Runtime(self._store, host, options.consensus, metrics)
             resources.callback(runtime.close)
             # Create the components that communicate with peers.
@@ -246,7 +247,12 @@ class NodeServer:
     def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
         options = self._options
         index = SearchIndex(
-            options.data_dir, self._store, self.replicas, metrics, enabled=options.search_index
+            options.data_dir,
+            self._store,
+            self.replicas,
+            metrics,
+            enabled=options.search_index,
+            cold_reader=self.cold_reader,
         )
         self._space.on_update = index.on_disk_space
         return index
@@ -326,6 +332,7 @@ class NodeServer:
         self._cleanups.push_async_callback(runtime.stop)
         self._cleanups.push_async_callback(self._channels.close)
         self._cleanups.push_async_callback(self._copies.close)
+        self._cleanups.push_async_callback(self.cold_reader.close)
         self._start_task(self._snapshots.run(), "snapshots")
         self._start_task(self.digest_exchange.run(sleep), "digests")
         self._cleanups.push_async_callback(self._streams.stop)
@@ -656,6 +663,12 @@ class NodeServer:
         check_witness_space(self._runtime.host, replica.group, command)
         members = self._runtime.host.configuration(replica.group)
         self._space.admit(command, members.voters if members is not None else ())
+
+
+def _new_metrics(registry: CollectorRegistry) -> NodeMetrics:
+    metrics = NodeMetrics(registry)
+    metrics.native_core.set(not core.unavailable_reason)
+    return metrics
 
 
 async def _cancel(task: asyncio.Task[None]) -> None:

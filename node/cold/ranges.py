@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore.cold import rows
 from mailraft.wire.encryption import SEGMENT_BYTES, DecryptionError, KeyRing, locate_segments
 from mailraft.wire.object_storage import Bucket
 
@@ -14,6 +16,13 @@ class PackObject(NamedTuple):
     name: str  # The name of the object in the bucket, which the encryption authenticates.
     header: bytes  # The encryption header.
     size_bytes: int  # The size of the encrypted object.
+
+
+def find_pack(view: View, pack: bytes) -> PackObject:
+    """Return the object of a pack in which the view locates a cold body."""
+    record = rows.read_pack(view, pack)
+    assert record is not None, f"pack {pack.hex()} has cold bodies but no record"
+    return PackObject(record.name, record.encryption_header, record.size_bytes)
 
 
 def read_pack_range(

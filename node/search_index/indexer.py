@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from heapq import merge
 
 from mailraft.internal.v1 import record_pb2
@@ -35,8 +35,12 @@ UPDATE_BYTES_MAX = 1024 * 1024
 UNREADABLE_MAX = 1_000
 _BATCH_ROWS = 128
 
-# Returns the stored body at a log index and ordinal, or None if it is missing.
-BodyReader = Callable[[int, int], bytes | None]
+# Returns the given stored bodies of one message, with None for each that is missing.
+BodyReader = Callable[[Sequence[queries.BodyRow]], list[bytes | None]]
+
+
+class BodiesPendingError(Exception):
+    """A BodyReader does not have the bodies yet, so the update ends before their message."""
 
 
 def list_accounts(db: IndexWriter, view: View) -> Generator[None, None, list[bytes]]:
@@ -242,7 +246,12 @@ class _AccountIndexer:
             if is_full or len(indexed.unreadable) >= UNREADABLE_MAX:
                 end = record.message
                 break
-            if (text := self._read_text(record, read_body)) is None:
+            try:
+                text = self._read_text(record, read_body)
+            except BodiesPendingError:
+                end = record.message
+                break
+            if text is None:
                 indexed.unreadable.append(record.message)
             else:
                 texts.append(text)
@@ -281,7 +290,7 @@ class _AccountIndexer:
         try:
             raw = _read_message(queries.locate_body(self._view, record), read_body)
             text = message_text.extract_searchable_text(raw)
-        except EngineError:
+        except (EngineError, BodiesPendingError):
             raise
         except Exception as error:  # noqa: BLE001 - no message may stop the indexing of the others
             position = record.body
@@ -326,11 +335,13 @@ def _compute_fingerprint(record: record_pb2.MessageRecord) -> int:
 
 def _read_message(row: queries.BodyRow, read_body: BodyReader) -> bytes:
     """Return as much of a message as a search reads. Raises BodyCorruptError."""
-    raw = b""
+    raw, size_bytes, parts = b"", 0, list[queries.BodyRow]()
     for part in row.parts or (row,):
-        if len(raw) >= message_text.MESSAGE_MAX_BYTES:
+        if size_bytes >= message_text.MESSAGE_MAX_BYTES:
             break
-        stored = read_body(part.index, part.ordinal)
+        parts.append(part)
+        size_bytes += part.size_bytes
+    for part, stored in zip(parts, read_body(parts), strict=True):
         if stored is None:
             raise bodies.BodyCorruptError("the body is missing")
         raw += bodies.decode(stored, part.size_bytes)

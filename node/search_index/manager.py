@@ -21,16 +21,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from mailraft.node.cold.reader import ColdReader
 from mailraft.node.common.interfaces import Delete, Effect, GroupId, Put, View
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.text_conditions import TextFilter
 from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index import database, history, indexer
+from mailraft.node.search_index.cold_bodies import BodySource, ColdWindow
 from mailraft.node.search_index.database import IndexReader, IndexWriter
 from mailraft.node.search_index.lookup import IndexLookup
 from mailraft.node.search_index.pacing import IndexPacer
@@ -90,6 +93,11 @@ class _ShardIndex:
         # once, which bounds the queue.
         self.pending: OrderedDict[bytes, None] = OrderedDict()
         self.changed: set[bytes] = set()  # The accounts that are queued when COLLECT_S has passed.
+        # The accounts whose next message is cold, each with the positions of its bodies.
+        self.waiting: dict[bytes, tuple[cold_rows.Position, ...]] = {}
+        # This many queued accounts get their turn before the next read from the bucket, because
+        # they may need the same bodies.
+        self.turns_before_read = 0
         self.needs_scan = True  # Any account may need an update.
         self.is_working = False
         self.is_deferred = False  # Messages were left out for lack of disk space.
@@ -107,12 +115,16 @@ class _ShardIndex:
         has_tasks = self.needs_scan or bool(self.pending) or self.file.has_deleted_text
         return has_tasks and self.is_running and not self.error
 
+    @property
+    def is_taking_turns(self) -> bool:
+        return bool(self.turns_before_read and self.pending) and self.has_work
+
     def count_pending(self) -> int:
         """Return the number of accounts that await an update, and 0 only if there is no work."""
         if not self.is_running:
             return 0
         is_incomplete = self.needs_scan or self.is_deferred or self.file.has_deleted_text
-        queued = len(self.pending) + len(self.changed) + self.is_working
+        queued = len(self.pending) + len(self.changed) + len(self.waiting) + self.is_working
         return max(queued, int(is_incomplete))
 
     def queue(self, prefixes: Iterable[bytes]) -> None:
@@ -140,6 +152,7 @@ class SearchIndex:
         metrics: NodeMetrics,
         *,
         enabled: bool,
+        cold_reader: ColdReader,
     ) -> None:
         if enabled and not database.HAS_SQLITE:
             log.warning("the search index is off, because this Python has no sqlite3 module")
@@ -149,6 +162,7 @@ class SearchIndex:
         self._threads = IndexThreads()
         self._shards: dict[GroupId, _ShardIndex] = {}  # In round-robin order.
         self._wakeup, self._update_lock = asyncio.Event(), asyncio.Lock()
+        self._window = ColdWindow(cold_reader, self._wakeup.set)
         self._collect_timer: asyncio.TimerHandle | None = None
         self._paused = self._is_low_on_space = False
         self._fills = 0  # The number of running calls of `fill`.
@@ -196,6 +210,7 @@ class SearchIndex:
         for shard in self._shards.values():
             shard.clear_error()
             shard.file.close()
+        self._window.close()
         self._threads.close()
 
     async def fill(self, messages_max: int | None = None) -> int:
@@ -209,6 +224,7 @@ class SearchIndex:
             async with self._update_lock:
                 for shard in self._shards.values():
                     shard.clear_error()
+                self._window.resume()
                 while added < limit:
                     self._queue_changed()
                     count = await self._run_update(
@@ -253,10 +269,9 @@ class SearchIndex:
             pending, size_bytes = shard.count_pending(), shard.file.measure_bytes()
             state = "building" if pending else "ready"
             state = "failed" if shard.error else "low_disk" if self._is_low_on_space else state
+            error = shard.error or (self._window.error if shard.waiting else "")
             result.append(
-                IndexStatus(
-                    replica.group, state, messages, indexed, pending, size_bytes, shard.error
-                )
+                IndexStatus(replica.group, state, messages, indexed, pending, size_bytes, error)
             )
         return result
 
@@ -371,6 +386,8 @@ class SearchIndex:
         """Do one task of the next shard, and return the messages added, or None without a task."""
         self.refresh()
         self._update_count += 1
+        if await self._read_cold_bodies():
+            return 0
         group = next((group for group, shard in self._shards.items() if shard.has_work), None)
         if group is None:
             return None
@@ -396,6 +413,32 @@ class SearchIndex:
             shard.is_working = False
         return 0
 
+    async def _read_cold_bodies(self) -> bool:
+        """Read the next window of cold bodies if that is due, and return whether it was."""
+        window = self._window
+        owner = self._shards.get(window.group)
+        if owner is not None and owner.is_taking_turns:
+            return False
+        window.clear()
+        if window.error or self._is_low_on_space:
+            return False
+        for group, shard in self._shards.items():
+            if shard.waiting and shard.is_running and not (shard.error or shard.is_taking_turns):
+                assert shard.replica is not None
+                # Packs are filled in the order of the log, and so are the accounts.
+                positions = min(shard.waiting.values())
+                try:
+                    await window.read(group, shard.replica.view, positions, paced=not self._fills)
+                except Exception as error:  # noqa: BLE001 - the node must continue without its index
+                    self._fail(shard, error)
+                ready = [prefix for prefix, each in shard.waiting.items() if window.has(each)]
+                for prefix in ready:
+                    del shard.waiting[prefix]
+                shard.queue(ready)
+                shard.turns_before_read = len(shard.pending)
+                return True
+        return False
+
     async def _work(self, shard: _ShardIndex, messages_max: int) -> int:
         replica = shard.replica
         assert replica is not None
@@ -418,14 +461,28 @@ class SearchIndex:
             await self._run(shard, _open_and(shard.file, _erase_deleted_text))
         elif shard.pending:
             prefix, _ = shard.pending.popitem(last=False)
-            arguments = prefix, shard.source, self._store.body_reader(replica.group), messages_max
+            shard.turns_before_read = max(0, shard.turns_before_read - 1)
+            was_waiting = bool(shard.waiting)
+            shard.waiting.pop(prefix, None)
+            source = BodySource(
+                self._store.body_reader(replica.group),
+                self._window.get_bodies(replica.group),
+                may_be_cold=cold_rows.read_shard(view) is not None,
+            )
+            arguments = prefix, shard.source, source.read, messages_max
             work = _open_and(shard.file, indexer.update_account, view.pin(), *arguments)
             added, has_more = await self._run(shard, work)
             self._metrics.index_messages.inc(added)
             if has_more and not messages_max and self._is_low_on_space:
                 shard.is_deferred = True
+            elif source.missing:
+                shard.waiting[prefix] = source.missing
+                if not was_waiting:
+                    shard.turns_before_read = len(shard.pending)
             elif has_more:
                 shard.pending[prefix] = None
+                if source.used_window:
+                    shard.turns_before_read = len(shard.pending)
             return added
         return 0
 

@@ -31,6 +31,7 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import Message
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.cold.reader import ColdReader
 from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.mailstore.errors import MailstoreError
@@ -86,6 +87,10 @@ class NodeBackend(Protocol):
         """Return a message body in its storage format (mailraft.wire.bodies), or None if it is
         missing.
         """
+
+    @property
+    def cold_reader(self) -> ColdReader:
+        """The reader for the bodies that are missing because they are in cold storage."""
 
     def digests(self, group: GroupId) -> Digests:
         """Return the local replica's recent digests, in ascending order of applied index."""

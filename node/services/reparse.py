@@ -109,6 +109,7 @@ class Reparser:
         """Parse a stored message again and return its serialized metadata.
 
         Returns empty bytes if the message cannot be read, in which case it keeps its old metadata.
+        An outage of cold storage raises its error, so that the message is not skipped.
         """
         call = HandlerCall(self._node, self._node.now_s() + STEP_DEADLINE_S)
         try:
@@ -117,6 +118,8 @@ class Reparser:
             )
             raw = await blob_source.read_body(replica, blob_source.list_bodies(row)[0], call)
             derived, _ = await asyncio.to_thread(resolve_derived, None, raw)
+        except (errors.ColdStorageUnavailableError, errors.UnavailableError, errors.TimedOutError):
+            raise
         except Exception as error:  # noqa: BLE001 - no mail may stop the node, whatever is in it
             log.warning(
                 "shard %d: cannot reparse a message, so it keeps its old metadata: %s",

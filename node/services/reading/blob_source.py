@@ -1,16 +1,23 @@
-"""Reads, verifies and decompresses stored bodies."""
+"""Reads, verifies and decompresses stored bodies, whether they are local or cold."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.internal.v1.cold_summary_pb2 import LocalSummary
+from mailraft.node.cold.ranges import find_pack
+from mailraft.node.cold.reader import PackUnreadableError
 from mailraft.node.common.interfaces import View
+from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.mailstore.accounts import incarnations
+from mailraft.node.mailstore.cold import rows as cold_rows
+from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
@@ -23,6 +30,10 @@ from mailraft.node.services.writing.content import (
 from mailraft.v1 import common_pb2, error_pb2, message_pb2
 from mailraft.wire import bodies, errors, tokens
 
+log = logging.getLogger(__name__)
+
+CATCH_UP_S = 2.0  # A replica gets this long to catch up before it reports a pack as unreadable.
+
 
 class ResolvedBlob(NamedTuple):
     """The position, hash and parsed metadata of a stored blob that a write references."""
@@ -32,18 +43,48 @@ class ResolvedBlob(NamedTuple):
     derived: bytes
 
 
-def read_compressed(replica: Replica, row: queries.BodyRow, call: HandlerCall) -> bytes:
-    """Return a body's compressed bytes from the local disk, or raise BLOB_CORRUPT."""
+def read_local(replica: Replica, row: queries.BodyRow, call: HandlerCall) -> bytes | None:
+    """Return a body's compressed bytes from the local disk, or None if it is not there.
+
+    Raises BLOB_CORRUPT.
+    """
     try:
         stored = call.node.body(replica.group, row.index, row.ordinal)
     except CorruptionError:
         raise blob_corrupt_error(replica, row, "it cannot be read from disk") from None
-    if stored is None or len(stored) != row.stored_bytes:
-        raise blob_corrupt_error(
-            replica,
-            row,
-            "it is missing or truncated" if stored is None else "it has the wrong length",
-        )
+    if stored is not None and len(stored) != row.stored_bytes:
+        raise blob_corrupt_error(replica, row, "it has the wrong length")
+    return stored
+
+
+async def read_compressed(
+    replica: Replica, row: queries.BodyRow, call: HandlerCall, *, defer: bool = False
+) -> bytes:
+    """Return a body's compressed bytes from the local disk or from cold storage.
+
+    Raises BLOB_CORRUPT or COLD_STORAGE_UNAVAILABLE. With `defer`, it raises COLD_READ_DEFERRED
+    instead of waiting for the bucket.
+    """
+    failed_pack, cause = b"", ""
+    while (stored := read_local(replica, row, call)) is None:
+        cold = cold_rows.read_body(replica.view, row.index, row.ordinal)
+        if cold is None:
+            raise blob_corrupt_error(replica, row, "it is missing or truncated")
+        if cold.pack == failed_pack:
+            log.error("shard %d: cannot read a cold body, because %s", replica.group, cause)
+            raise blob_corrupt_error(replica, row, cause, "in cold storage")
+        pack = find_pack(replica.view, cold.pack)
+        try:
+            return await call.node.cold_reader.read(
+                pack, cold.offset_bytes, cold.length_bytes, call.deadline_s, defer=defer
+            )
+        except PackUnreadableError as error:
+            failed_pack, cause = cold.pack, str(error)
+        # This replica may not know yet that the body was repacked or recalled.
+        deadline_s = min(call.deadline_s, call.node.now_s() + CATCH_UP_S)
+        await replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=deadline_s)
+        if replica.view.get(keys.blob(row.index, row.ordinal)) is None:
+            raise errors.BlobNotFoundError("the blob was deleted while it was being read")
     return stored
 
 
@@ -52,27 +93,61 @@ def list_bodies(row: queries.BodyRow) -> tuple[queries.BodyRow, ...]:
     return row.parts or (row,)
 
 
-async def read_body(replica: Replica, row: queries.BodyRow, call: HandlerCall) -> bytes:
-    """Read, decompress and verify one stored body. Raises BLOB_CORRUPT."""
-    stored = read_compressed(replica, row, call)
+async def read_body(
+    replica: Replica, row: queries.BodyRow, call: HandlerCall, stored: bytes | None = None
+) -> bytes:
+    """Read, decompress and verify one stored body, unless `stored` already has its bytes.
+
+    Raises BLOB_CORRUPT or COLD_STORAGE_UNAVAILABLE.
+    """
+    stored = stored or await read_compressed(replica, row, call)
     if row.size_bytes <= INLINE_MAX_BYTES:
         return decompress(replica, row, stored)
     return await asyncio.to_thread(decompress, replica, row, stored)
 
 
 async def read_range(
-    replica: Replica, row: queries.BodyRow, offset_bytes: int, end_bytes: int, call: HandlerCall
+    replica: Replica,
+    row: queries.BodyRow,
+    offset_bytes: int,
+    end_bytes: int,
+    call: HandlerCall,
+    *,
+    defer_count: int = 0,
 ) -> AsyncIterator[bytes]:
-    """Yield a byte range of a blob, one stored body at a time, verifying each body first."""
-    begin = 0
+    """Yield a byte range of a blob, one stored body at a time, verifying each body first.
+
+    The first `defer_count` bodies raise COLD_READ_DEFERRED instead of waiting for the bucket.
+    """
+    begin, end_bytes = 0, min(end_bytes, row.size_bytes)
     for body in list_bodies(row):
         if begin >= end_bytes:
             return
         if begin + body.size_bytes > offset_bytes:
-            data = await read_body(replica, body, call)
+            stored = read_local(replica, body, call)
+            if stored is None and begin <= offset_bytes:
+                summary = summaries.read_summary(replica.view, row)
+                if summary and (data := summaries.find_range(summary, offset_bytes, end_bytes)):
+                    yield data
+                    return
+            stored = stored or await read_compressed(replica, body, call, defer=defer_count > 0)
+            data, defer_count = await read_body(replica, body, call, stored), defer_count - 1
             first, last = max(0, offset_bytes - begin), min(len(data), end_bytes - begin)
             yield data if last - first == len(data) else data[first:last]
         begin += body.size_bytes
+
+
+def read_local_or_summary(
+    replica: Replica, row: queries.BodyRow, call: HandlerCall
+) -> tuple[bytes | None, LocalSummary | None]:
+    """Return the first body of a blob if it is local, or otherwise the blob's local summary.
+
+    If both are None, the caller must read the body, which also reports why it is missing.
+    """
+    stored = read_local(replica, list_bodies(row)[0], call)
+    if stored is not None:
+        return stored, None
+    return None, summaries.read_summary(replica.view, row)
 
 
 def decompress(replica: Replica, row: queries.BodyRow, stored: bytes) -> bytes:
@@ -90,11 +165,11 @@ def decompress(replica: Replica, row: queries.BodyRow, stored: bytes) -> bytes:
 
 
 def blob_corrupt_error(
-    replica: Replica, row: queries.BodyRow, cause: str
+    replica: Replica, row: queries.BodyRow, cause: str, place: str = "on this replica"
 ) -> errors.BlobCorruptError:
     blob_id = tokens.format_blob_id(row.index, row.ordinal)
     return errors.BlobCorruptError(
-        f"blob {blob_id} is corrupt on this replica: {cause}",
+        f"blob {blob_id} is corrupt {place}: {cause}",
         detail=error_pb2.BlobCorrupt(blob_id=blob_id, replica_ids=[replica.replica]),
     )
 

@@ -25,8 +25,9 @@ async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobRe
     response.state, response.blob_id = snapshot.state, tokens.format_blob_id(row.index, row.ordinal)
     response.size_bytes, response.offset_bytes, response.sha256 = row.size_bytes, begin, row.sha256
     length = min(request.length_bytes or PIECE_MAX_BYTES, PIECE_MAX_BYTES)
+    defer = request.defer_cold_read
     if request.accept_zstd and not begin and length >= row.size_bytes and not row.parts:
-        stored = blob_source.read_compressed(snapshot.replica, row, call)
+        stored = await blob_source.read_compressed(snapshot.replica, row, call, defer=defer)
         try:
             # This verifies the checksum of the compressed data, but not the hash of the message.
             zstd_payload = bodies.extract_zstd_frame(stored, request.accept_dictionary)
@@ -37,7 +38,14 @@ async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobRe
             zstd.data, zstd.dictionary = zstd_payload
             zstd.size_bytes, zstd.sha256 = row.size_bytes, row.sha256
             return response
-    pieces = blob_source.read_range(snapshot.replica, row, begin, begin + length, call)
+    pieces = blob_source.read_range(
+        snapshot.replica,
+        row,
+        begin,
+        begin + length,
+        call,
+        defer_count=(len(row.parts) or 1) if defer else 0,
+    )
     response.content.raw = b"".join([piece async for piece in pieces])
     return response
 
@@ -53,7 +61,9 @@ async def DownloadBlob(
     first, end = request.offset_bytes, row.size_bytes
     if request.length_bytes:
         end = min(end, first + request.length_bytes)
-    pieces = blob_source.read_range(snapshot.replica, row, first, end, call)
+    pieces = blob_source.read_range(
+        snapshot.replica, row, first, end, call, defer_count=1 if request.defer_cold_read else 0
+    )
     piece = await anext(pieces, b"")
     yield pb.DownloadBlobResponse(
         header=pb.DownloadHeader(

@@ -52,8 +52,13 @@ class HeaderReader:
             return
         first = blob_source.list_bodies(row)[0]
         self._read_count += 1
+        stored, summary = blob_source.read_local_or_summary(self._replica, row, self._call)
+        if summary is not None:
+            self._read_bytes += summary.ByteSize()
+            message.header, message.crlf_size_bytes = summary.header, summary.crlf_size_bytes
+            return
         self._read_bytes += first.size_bytes
-        raw = await blob_source.read_body(self._replica, first, self._call)
+        raw = await blob_source.read_body(self._replica, first, self._call, stored)
         message.header = extract_header(raw)
         if len(raw) == row.size_bytes:
             message.crlf_size_bytes = crlf_size(raw)

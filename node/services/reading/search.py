@@ -20,7 +20,12 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore import uid_sets
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import filters, queries, search, search_scans
-from mailraft.node.mailstore.queries.text_conditions import TextFilter, TextIndex, TextVerdicts
+from mailraft.node.mailstore.queries.text_conditions import (
+    TextFilter,
+    TextIndex,
+    TextVerdicts,
+    parse_text_conditions,
+)
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index.manager import SearchIndex
@@ -300,13 +305,16 @@ def _find_required_uids(request: pb.SearchMessagesRequest) -> list[tuple[int, in
     return list(zip(numbers[::2], numbers[1::2], strict=True))
 
 
-def _has_text_condition(message_filter: pb.MessageFilter) -> bool:
+def _needs_body(message_filter: pb.MessageFilter) -> bool:
+    """Return whether a filter searches more than the header section of a message."""
     children = (
         *message_filter.all_of.filters,
         *message_filter.any_of.filters,
         *message_filter.none_of.filters,
     )
-    return message_filter.HasField("text") or any(map(_has_text_condition, children))
+    if message_filter.HasField("text"):
+        return any(each.in_body for each in parse_text_conditions(message_filter)[0])
+    return any(map(_needs_body, children))
 
 
 def _add_uids(results: search.SearchPage, into: MutableSequence[int]) -> bytes:
@@ -350,7 +358,7 @@ class _TextMatcher:
         message_filter: pb.MessageFilter | None,
         call: HandlerCall,
     ) -> None:
-        self._in_body = message_filter is not None and _has_text_condition(message_filter)
+        self._in_body = message_filter is not None and _needs_body(message_filter)
         self._call, self._replica, self._query = call, snapshot.replica, query
         self._matches: dict[int, bool] = {}  # Cached results by message number.
         self.reset_budget()
@@ -394,30 +402,40 @@ class _TextMatcher:
         except MailstoreError:
             return False  # The message was expunged after the index scan.
         self._remaining_texts -= 1
-        self._remaining_bytes -= min(row.size_bytes, message_text.MESSAGE_MAX_BYTES)
-        raw = await self._read_prefix(row)
-        # The charset of an 8-bit header is guessed from the parts of the body.
-        if not self._in_body and (header := headers.extract_header(raw)).isascii():
-            raw = header or raw
+        raw, charset = await self._read_searched(row)
 
         # This can be slow, because hundreds of conditions may each scan the entire text.
         def read() -> bool:
-            return (
-                test(filters.SearchCandidate(record, message_text.extract_searchable_text(raw)))
-                is not False
-            )
+            if charset is None:
+                text = message_text.extract_searchable_text(raw)
+            else:
+                text = message_text.extract_header_text(raw, charset)
+            return test(filters.SearchCandidate(record, text)) is not False
 
         if self._in_body or len(raw) > HEADER_INLINE_MAX_BYTES:
             return await asyncio.to_thread(read)
         await self._call.step.yield_if_expired()
         return read()
 
-    async def _read_prefix(self, row: queries.BodyRow) -> bytes:
-        """Return the first bytes of a message, up to the size limit of text search."""
-        end = message_text.MESSAGE_MAX_BYTES
-        return b"".join(
-            [each async for each in blob_source.read_range(self._replica, row, 0, end, self._call)]
-        )
+    async def _read_searched(self, row: queries.BodyRow) -> tuple[bytes, str | None]:
+        """Return the part of a message that the filter needs, and for a cold header its charset."""
+        replica, call, end = self._replica, self._call, message_text.MESSAGE_MAX_BYTES
+        stored = None
+        if not self._in_body:
+            stored, summary = blob_source.read_local_or_summary(replica, row, call)
+            if summary is not None and summary.header:
+                self._remaining_bytes -= summary.ByteSize()
+                return summary.header, summary.header_charset
+        self._remaining_bytes -= min(row.size_bytes, end)
+        if row.parts:
+            pieces = blob_source.read_range(replica, row, 0, end, call)
+            raw = b"".join([each async for each in pieces])
+        else:
+            raw = (await blob_source.read_body(replica, row, call, stored))[:end]
+        # The charset of an 8-bit header is guessed from the parts of the body.
+        if not self._in_body and (header := headers.extract_header(raw)).isascii():
+            raw = header or raw
+        return raw, None
 
 
 assert {each.value for each in search.SortProperty} == {

@@ -60,10 +60,15 @@ class StructureService:
         """Return the serialized GetStructureResponse fields that depend only on the message's
         bytes.
         """
+        stored, summary = blob_source.read_local_or_summary(reading.replica, row, call)
+        if summary is not None and summary.structure:
+            return summary.structure
         if row.parts:  # Parse one at a time, because each nesting level reads the chunks again.
             async with self._large_message_lock:
                 return await self._parse_in_chunks(reading, row, call)
-        raw = ChunkedBytes.from_bytes(await blob_source.read_body(reading.replica, row, call))
+        raw = ChunkedBytes.from_bytes(
+            await blob_source.read_body(reading.replica, row, call, stored)
+        )
         if row.size_bytes <= INLINE_MAX_BYTES:
             return serialize_structure(raw)
         return await asyncio.to_thread(serialize_structure, raw)
@@ -81,7 +86,7 @@ class StructureService:
         async def read_compressed(part: queries.BodyRow) -> bytes:
             if not is_active:
                 raise asyncio.CancelledError
-            return blob_source.read_compressed(reading.replica, part, call)
+            return await blob_source.read_compressed(reading.replica, part, call)
 
         def load_chunk(number: int) -> bytes:
             part = row.parts[number]

@@ -203,7 +203,8 @@ import mailraft.cluster.control.member
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.search_index.manager import SearchIndex
 metrics = NodeMetrics(CollectorRegistry())
-print(SearchIndex(pathlib.Path(sys.argv[1]), None, list, metrics, enabled=True).enabled)
+index = SearchIndex(pathlib.Path(sys.argv[1]), None, list, metrics, enabled=True, cold_reader=None)
+print(index.enabled)
 """
 
 
