@@ -96,7 +96,7 @@ def _decode(candidate: Candidate, stored: bytes) -> bytes:
     if len(stored) != candidate.stored_bytes:
         raise bodies.BodyCorruptError("it has the wrong length")
     raw = bodies.decode(stored, (blob.parts[0] if blob.parts else blob).size_bytes)
-    if candidate.needs_summary and not blob.parts and hashlib.sha256(raw).digest() != blob.sha256:
+    if not blob.parts and hashlib.sha256(raw).digest() != blob.sha256:
         raise bodies.BodyCorruptError("its SHA-256 hash does not match")
     return raw
 

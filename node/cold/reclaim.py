@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.messages import ReleaseLog
-from mailraft.node.engine import keys
 from mailraft.node.engine.disk_space import GARBAGE_RATIO
 from mailraft.node.engine.errors import CorruptionError, DiskError
 from mailraft.node.mailstore.cold import rows
@@ -63,7 +62,8 @@ class Reclaimer:
         """Have each log compacted through the entries that the last call found releasable."""
         earlier, self._releasable = self._releasable, {}
         for replica in self._list_running():
-            index = self._releasable[replica.group] = _find_releasable_index(replica)
+            shard = rows.read_shard(replica.view)
+            index = self._releasable[replica.group] = 0 if shard is None else shard.release_index
             index = min(index, earlier.get(replica.group, 0))
             held_index, until_s = self._holds.get(replica.group, (0, 0.0))
             if now_s() < until_s:
@@ -76,8 +76,7 @@ class Reclaimer:
         store, current = self._runtime.store, {}
         for replica in self._list_running():
             if (shard := rows.read_shard(replica.view)) is not None and shard.directory:
-                released = self._releasable.get(replica.group, 0)
-                base_index = min(released, store.log_range(replica.group)[0])
+                base_index = min(shard.release_index, store.log_range(replica.group)[0])
                 current[replica.group] = base_index, shard.body_bytes
         if current == self._collected:
             return False
@@ -89,12 +88,3 @@ class Reclaimer:
 
     def _list_running(self) -> list[Replica]:
         return [replica for replica in self._replicas() if not replica.stopped]
-
-
-def _find_releasable_index(replica: Replica) -> int:
-    """Return the last log entry that holds a cold body or a second copy of a recalled one."""
-    shard = rows.read_shard(replica.view)
-    if shard is None:
-        return 0
-    last = next(replica.view.scan(*keys.COLD_BODIES, reverse=True), None) if shard.bodies else None
-    return max(shard.recall_index, keys.parse_cold_position(last[0])[0] if last else 0)

@@ -212,8 +212,7 @@ class ColdCluster:
     async def drop_local_copies(self) -> None:
         """Have every running replica compact its log past the bodies that are cold."""
         await self.wait_converged()
-        bodies = [position for position, _ in rows.scan_bodies(self.replica.view)]
-        last_index = max([self.state.recall_index, *(index for index, _ in bodies)])
+        last_index = self.state.release_index
 
         def is_compacted(node: NodeServer) -> bool:
             node.cold.reclaimer.release_logs()

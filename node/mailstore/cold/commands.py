@@ -119,6 +119,8 @@ def _move_body(
     summary = body.summary
     if current is None:
         txn.delete_body(index, ordinal)
+        shard = packs.edit_shard(txn)
+        shard.release_index = max(shard.release_index, index)
     else:
         _check_length(current, body)
         summary = summary or current.summary
@@ -179,7 +181,7 @@ def _recall_bodies(context: CommandContext, command: cold_pb2.RecallBodies) -> c
         # No reader can know the position of the carried copy, so it needs no grace period.
         txn.delete_body(context.entry_index, carried)
     if txn.get(keys.COLD_SHARD) is not None:
-        packs.edit_shard(txn).recall_index = context.entry_index
+        packs.edit_shard(txn).release_index = context.entry_index
     if count:
         packs.edit_shard(txn).progress.ClearField("cursor")
     return cold_pb2.ColdOutcome(count=count)

@@ -166,7 +166,7 @@ class ColdShardRecord(_message.Message):
     DEAD_PACK_BYTES_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     ABANDONED_PACKS_FIELD_NUMBER: _builtins.int
-    RECALL_INDEX_FIELD_NUMBER: _builtins.int
+    RELEASE_INDEX_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     directory: _builtins.str
     """The directory of all objects of the shard. It ends with a random ID, so that it differs from
@@ -185,8 +185,10 @@ class ColdShardRecord(_message.Message):
     dead_pack_bytes: _builtins.int
     abandoned_packs: _builtins.int
     """The number of abandoned_pack rows."""
-    recall_index: _builtins.int
-    """The last log entry that carried recalled bodies. Replicas compact their logs through it."""
+    release_index: _builtins.int
+    """The last log entry that holds a body that was moved, or the second copy of a recalled one.
+    Replicas compact their logs through it, which frees those bodies.
+    """
     @_builtins.property
     def earlier_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The IDs that forced recoveries have cleared, oldest first."""
@@ -209,11 +211,11 @@ class ColdShardRecord(_message.Message):
         dead_pack_bytes: _builtins.int = ...,
         progress: Global___MoveProgress | None = ...,
         abandoned_packs: _builtins.int = ...,
-        recall_index: _builtins.int = ...,
+        release_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_packs", b"abandoned_packs", "bodies", b"bodies", "body_bytes", b"body_bytes", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "earlier_histories", b"earlier_histories", "format", b"format", "history", b"history", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "recall_index", b"recall_index", "summary_bytes", b"summary_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_packs", b"abandoned_packs", "bodies", b"bodies", "body_bytes", b"body_bytes", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "earlier_histories", b"earlier_histories", "format", b"format", "history", b"history", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "release_index", b"release_index", "summary_bytes", b"summary_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
