@@ -136,8 +136,8 @@ async def test_deleted_mail_leaves_the_bucket(cluster: ColdCluster) -> None:
     await cluster.move_all()
     old = set(cluster.objects)
     await cluster.mail.expunge_messages("alice", ids[::2])
-    for duration_ms in (2 * MINUTE_MS, 2 * rules.BODY_GRACE_MS):
-        cluster.advance_clock(duration_ms)
+    for _ in ("purge the messages", "collect their bodies"):
+        cluster.advance_clock(24 * rules.BODY_GRACE_MS)
         await cluster.run_maintenance()
     summary_bytes, cluster.policy.cold_pack_bytes = cluster.state.summary_bytes, 10_000
     for _ in range(2):
