@@ -23,6 +23,7 @@ from mailraft.internal.v1 import (
     command_pb2,
     control_pb2_grpc,
     inspect_service_pb2_grpc,
+    pack_service_pb2_grpc,
     peer_service_pb2_grpc,
     recovery_service_pb2_grpc,
     search_index_service_pb2_grpc,
@@ -34,6 +35,7 @@ from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.admin.control import ControlService
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
+from mailraft.node.admin.packs import PackService
 from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.disk_check import RESERVE_FACTOR
@@ -80,6 +82,7 @@ from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.recovery.witness_log import connect_to_witnesses
 from mailraft.node.repair.body_audit import AuditService
 from mailraft.node.repair.copies import KeptCopies
+from mailraft.node.repair.pack_scrub import PackScrub
 from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import BYTES_PER_S, Scrub
@@ -237,11 +240,11 @@ class NodeServer:
             self._repairs = RepairManager(
                 directory, maps, runtime, hosting, self.digest_exchange, self._copies, files
             )
-            self._scrub = self._new_scrub(files)
             self.search_index = self._new_search_index(metrics)
             resources.callback(self.search_index.close)
             self.cold = self._new_cold_tasks(metrics)
             resources.callback(self.cold.close)
+            self._scrub = self._new_scrub(files)
             self._cleanups.callback(resources.pop_all().close)
 
     def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
@@ -275,6 +278,7 @@ class NodeServer:
 
     def _new_scrub(self, files: FileDamageHandler) -> Scrub:
         options, replicas = self._options, self._runtime.replicas
+        self.pack_scrub = PackScrub(self.cold.context, replicas)
         return Scrub(
             options.data_dir,
             self._store,
@@ -284,6 +288,7 @@ class NodeServer:
             replica_damaged=self._repairs.on_damaged,
             stopped=lambda: [group for group, each in replicas.items() if each.stopped],
             rewriters={options.data_dir / MAP_FILE: self.cluster.mark_adopted},
+            check_packs=self.pack_scrub.scrub,
         )
 
     # ---- lifecycle -------------------------------------------------------------------------------
@@ -473,7 +478,14 @@ class NodeServer:
         """Register the service and the metrics that report on cold storage."""
         access, options = self.cold_access, self._options
         monitor = AccessMonitor(access, self.replicas, lambda: bool(self.policy().cold_after_ms))
-        state = ColdState(monitor, self.replicas, self.cold.scheduler.get_problem)
+        state = ColdState(
+            monitor,
+            self.replicas,
+            lambda replica: (
+                self.pack_scrub.find_problem(replica.group)
+                or self.cold.scheduler.get_problem(replica)
+            ),
+        )
 
         def get_recall_space_bytes() -> int:
             usage = self._store.disk_usage()
@@ -515,7 +527,16 @@ class NodeServer:
             version=self._version,
             auto_rebalance=self._options.auto_rebalance,
         )
-        audit = AuditService(self._store, self._scrub, self._repairs, self._lag.recent_lag_ms)
+        audit = AuditService(
+            self._store, self._scrub, self._repairs, self._lag.recent_lag_ms, self.pack_scrub
+        )
+        packs = PackService(
+            self.cold.context,
+            runtime.replicas,
+            self.pack_scrub,
+            self.cold.scheduler.get_shard,
+            lambda: view.feature_level,
+        )
         recovery = RecoveryService(
             view,
             runtime,
@@ -540,6 +561,7 @@ class NodeServer:
             ),
             server,
         )
+        pack_service_pb2_grpc.add_PackServiceServicer_to_server(packs, server)
         recovery_service_pb2_grpc.add_RecoveryServiceServicer_to_server(recovery, server)
         inspect_service_pb2_grpc.add_InspectServiceServicer_to_server(inspection, server)
         search_index_service_pb2_grpc.add_SearchIndexServiceServicer_to_server(

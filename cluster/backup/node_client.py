@@ -236,9 +236,11 @@ class BackupNodeClient:
     def _get_shard(self, group: int) -> cluster_pb2.Shard:
         return next(each for each in self.map.shards if each.id == group)
 
+    def get_channel(self, node: int) -> grpc.aio.Channel:
+        return self._channels.get(next(each.address for each in self.map.nodes if each.id == node))
+
     def _get_stub(self, node: int) -> Stub:
-        address = next(each.address for each in self.map.nodes if each.id == node)
-        return backup_service_pb2_grpc.BackupServiceStub(self._channels.get(address))
+        return backup_service_pb2_grpc.BackupServiceStub(self.get_channel(node))
 
     # ---- restoring
 
@@ -258,7 +260,8 @@ class BackupNodeClient:
         """
         request = pb.ReadContentsRequest(group=group, account_id=account_id)
 
-        async def send(stub: Stub) -> list[pb.MessageContent] | None:
+        async def send(node: int) -> list[pb.MessageContent] | None:
+            stub = self._get_stub(node)
             messages: list[pb.MessageContent] = []
             try:
                 async for response in stub.ReadContents(request, timeout=CONTENTS_S_MAX):
@@ -269,30 +272,35 @@ class BackupNodeClient:
                 raise
             return messages
 
-        return await self._call_with_retries(group, send)
+        return await self.call_with_retries(group, send)
 
     async def create_restored(self, group: int, request: pb.CreateRestoredRequest) -> None:
         """Create a restored account on the shard's current leader. Raises MailraftError."""
 
-        async def send(stub: Stub) -> None:
-            await stub.CreateRestored(request, timeout=CREATE_S_MAX)
+        async def send(node: int) -> None:
+            await self._get_stub(node).CreateRestored(request, timeout=CREATE_S_MAX)
 
-        await self._call_with_retries(group, send)
+        await self.call_with_retries(group, send)
 
-    async def _call_with_retries(self, group: int, send: Callable[[Stub], Awaitable[T]]) -> T:
+    async def call_with_retries(self, group: int, send: Callable[[int], Awaitable[T]]) -> T:
         """Send a request to each replica in turn until one succeeds, retrying during a leader
         election.
         """
-        deadline_s = time.monotonic() + RETRY_S_MAX
+        deadline_s = 0.0
         while True:
             failure: errors.MailraftError = errors.NoLeaderError(f"shard {group}")
             for node in self.list_replica_nodes(group, leader_first=True):
                 try:
-                    return await send(self._get_stub(node))
+                    return await send(node)
                 except grpc.aio.AioRpcError as error:
-                    failure = errors.from_rpc_error(error)
-                    if not failure.retryable:
-                        raise failure from error
+                    rejection = errors.from_rpc_error(error)
+                    if not rejection.retryable:
+                        raise rejection from error
+                    # The leader's error names the cause, and that of a follower does not.
+                    if isinstance(failure, errors.NoLeaderError | errors.NotLeaderError):
+                        failure = rejection
+            # The period begins with the first failure, which may follow a long call.
+            deadline_s = deadline_s or time.monotonic() + RETRY_S_MAX
             if time.monotonic() > deadline_s:
                 raise failure
             await asyncio.sleep(RETRY_DELAY_S)

@@ -27,6 +27,7 @@ POLL_S = 2.0
 SEGMENT_S = 10.0
 SEGMENT_BYTES = 16 * 1024 * 1024
 PRUNE_RETRY_S = 60.0
+BACKUP_RETRY_S = 300.0  # The delay after a scheduled backup could not read a shard.
 # The number of shards that are polled concurrently.
 CONCURRENT = 8
 # The reasons for taking a base backup, as reported to the user.
@@ -84,6 +85,7 @@ class LogArchiver:
     _buffered_bytes: int = 0
     _last_write_s: float = 0.0
     _newest_backup_ms: int = 0
+    _next_attempt_s: float = 0.0  # No scheduled backup begins before this time.
     _prune_retry_s: float = math.inf
 
     def __post_init__(self) -> None:
@@ -211,6 +213,9 @@ class LogArchiver:
             if not self._positions.keys() >= set(self.nodes.groups):
                 raise  # There is no earlier position to continue from.
             log.warning("could not take a backup: %s", error)
+            # The log is not polled during an attempt, which may wait minutes for cold storage.
+            if isinstance(error, errors.MailraftError):
+                self._next_attempt_s = time.monotonic() + BACKUP_RETRY_S
             return
         if reason == FORCED:
             # Record how far the previous history is complete, because the next head file will not.
@@ -242,7 +247,7 @@ class LogArchiver:
         return await call_store(self.store, list_backups, self.store, self.nodes.map.cluster_id)
 
     async def _is_backup_due(self) -> bool:
-        if not self.schedule.every_s:
+        if not self.schedule.every_s or time.monotonic() < self._next_attempt_s:
             return False
         due_ms = (time.time() - self.schedule.every_s) * 1000
         # This runs at every poll, so the manifests are read only when a backup seems to be due.

@@ -97,6 +97,8 @@ class NodeScrubResult:
             return "does not answer"
         if scrub.damage:
             return f"damaged, and no other replica has an intact copy: {scrub.damage}"
+        if scrub.lost_packs:
+            return f"damaged, in cold storage: {scrub.lost_packs[0]}"
         if scrub.waiting:
             return f"has quarantined {_format_groups(scrub.waiting)}"
         if scrub.repairing:
@@ -107,7 +109,11 @@ class NodeScrubResult:
 
     @property
     def damaged(self) -> bool:
-        """Whether the node has damage that is not yet repaired."""
+        """Whether the node or one of its packs has damage that is not yet repaired."""
+        return self.has_local_damage or (self.scrub is not None and bool(self.scrub.lost_packs))
+
+    @property
+    def has_local_damage(self) -> bool:
         scrub = self.scrub
         return scrub is not None and bool(scrub.damage or scrub.waiting or scrub.repairing)
 
@@ -248,7 +254,7 @@ class IntegrityChecker(NodePool):
                 # The node was unreachable, so its current data has not been scrubbed yet.
                 if before is None:
                     before = await self._scrub_or_none(node, begin=True)
-                elif scrub.passes > before.passes and not result.damaged:
+                elif scrub.passes > before.passes and not result.has_local_damage:
                     result.done = True
             else:
                 before = None

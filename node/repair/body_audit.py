@@ -25,6 +25,7 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, UnknownGroupError
 from mailraft.node.engine.store import Store
+from mailraft.node.repair.pack_scrub import PackScrub
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
 
@@ -137,11 +138,16 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
     """Implements the AuditService RPCs, which run throttled body audits and control the scrub."""
 
     def __init__(
-        self, store: Store, scrub: Scrub, repairs: RepairManager, lag_ms: Callable[[], float]
+        self,
+        store: Store,
+        scrub: Scrub,
+        repairs: RepairManager,
+        lag_ms: Callable[[], float],
+        packs: PackScrub,
     ) -> None:
         """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
         self._store, self._scrub, self._repairs, self._lag_ms = store, scrub, repairs, lag_ms
-        self._busy = False
+        self._packs, self._busy = packs, False
 
     async def AuditBodies(  # noqa: N802  # the name of the RPC
         self,
@@ -186,6 +192,7 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
             damage=repairs.damage,
             repairs_completed=repairs.counters.completed,
             kept_copies=repairs.copies.kept_names,
+            lost_packs=self._packs.list_problems(),
         )
         if request.begin:
             self._scrub.begin()

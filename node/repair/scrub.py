@@ -4,6 +4,7 @@ A pass first checks every file directly, bypassing RocksDB and its caches (see
 engine/files/scrub_files.py). It then reads every row of every replica. Log entries and bodies are
 verified with their own checksums, and state rows with RocksDB's block checksums. The comparison of
 the state with that of the peers runs separately and continuously (see peers/digests.py).
+The leader of a shard also checks its packs in cold storage (see pack_scrub.py).
 
 The progress of a pass is saved in the data directory, so that it resumes after a restart.
 """
@@ -89,19 +90,21 @@ class Scrub:
         replica_damaged: DamageCallback,
         stopped: Callable[[], list[GroupId]],
         rewriters: Mapping[Path, Callable[[], None]],
+        check_packs: Callable[[GroupId], Awaitable[int]] | None = None,
     ) -> None:
         """Create the scrubber, and load its saved progress.
 
         A `bytes_per_s` of 0 disables automatic passes. `lag_ms` returns the event loop lag.
         `stopped` returns the groups whose replicas have stopped, which are checked immediately.
         `rewriters` maps additional files to check to the functions that rewrite them from memory.
+        `check_packs` checks a shard's cold storage, and returns the number of new errors.
         """
         self._directory, self._store = directory, store
         self._automatic = bytes_per_s > 0
         self._throttle = Throttle(lag_ms, bytes_per_s or BYTES_PER_S)
         self._file_damaged, self._replica_damaged = file_damaged, replica_damaged
         self._stopped, self._checked_stopped = stopped, set[GroupId]()
-        self._rewriters = rewriters
+        self._rewriters, self._check_packs = rewriters, check_packs
         self._is_requested = False
         self._sleeping: asyncio.Future[None] | None = None
         self._saved_s = time.monotonic()
@@ -139,6 +142,9 @@ class Scrub:
             for group in sorted(each for each, _ in self._store.groups() if each >= state.group):
                 await self._check_stopped()
                 await self.check_replica(group)
+                if self._check_packs is not None:
+                    lost_packs = await self._check_packs(group)
+                    state.errors += lost_packs
                 state.group = group + 1
                 self._save()
             state.completed_ms, state.completed_bytes = _wall_ms(), state.read_bytes

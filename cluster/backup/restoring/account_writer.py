@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.client import AsyncClient
@@ -34,6 +34,7 @@ _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 # Maps the ID of each mailbox that holds a message to the message's Deleted flag there.
 Memberships = Mapping[str, bool]
 MessagePair = tuple[record_pb2.MessageRecord, message_pb2.Message]
+StoredCallback = Callable[[Sequence[MessagePair]], Awaitable[None]]
 
 
 @dataclass(slots=True)
@@ -89,8 +90,13 @@ class AccountWriter:
         contents: AccountContents,
         *,
         on_progress: Callable[[int], None] = lambda _: None,
+        on_stored: StoredCallback | None = None,
     ) -> None:
-        """Create the writer. `contents` provides the message hashes of the target account."""
+        """Create the writer. `contents` provides the message hashes of the target account.
+
+        `on_stored` is awaited with the messages that already exist, and after each append.
+        """
+        self._on_stored = on_stored
         self._client, self._snapshot, self._target = client, snapshot, target
         self._policy, self._contents, self._on_progress = policy, contents, on_progress
 
@@ -143,6 +149,8 @@ class AccountWriter:
         )
         if keep:
             await self._merge_keyword_spellings()
+        if self._on_stored is not None:
+            await self._on_stored(plan.matched)
         appended = await self._append(plan.missing, mailbox_plan.ids, result)
         result.changed = await self._update_messages(plan.matched, mailbox_plan)
         await self._update_messages(appended, mailbox_plan)
@@ -259,6 +267,8 @@ class AccountWriter:
                 )
                 appended.append((record, message))
                 self._on_progress(record.size_bytes)
+            if self._on_stored is not None:
+                await self._on_stored(appended[-len(new) :])
         return appended
 
     def _build_new_message(

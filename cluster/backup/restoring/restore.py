@@ -17,6 +17,7 @@ from mailraft.cluster.backup.concurrency import call_store, enter_store, run_con
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import (
     AccountSnapshot,
     iter_account_ids,
@@ -28,6 +29,7 @@ from mailraft.cluster.backup.restoring.account_writer import (
     RestorePolicy,
 )
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
+from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
 from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.documents import DocumentWriter
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_logins
@@ -70,6 +72,7 @@ class ClusterRestoreResult:
     failed: list[str] = field(default_factory=list)
     documents: int = 0  # Documents, such as Sieve scripts, that were written.
     requeued: int = 0  # Outgoing mails that were queued again.
+    cold: int = 0  # Bodies that were moved to cold storage.
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +81,7 @@ class RestoreTarget:
 
     client: AsyncClient
     nodes: BackupNodeClient
+    cold: ColdMessageMover | None = None
 
     @property
     def map(self) -> cluster_pb2.ClusterMap:
@@ -161,6 +165,7 @@ async def restore_cluster(
     at_ms: int | None = None,
     backup: str = "",
     requeue: bool = False,
+    cold_pack_bytes: int = 0,
     dry_run: bool = False,
     scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
@@ -169,11 +174,14 @@ async def restore_cluster(
 
     Running it again resumes the restore. Mail that arrived in the meantime is kept, as are users'
     changes to restored mail. `backup` selects the base backup; the default is the newest suitable
-    one. Raises the same errors as `restore_account`.
+    one. Unless `cold_pack_bytes` is 0, the bodies that were cold are moved to the target's cold
+    storage in packs of about that size. Raises ColdMoveError or the errors of `restore_account`.
     """
     check_different_cluster(target, cluster_id)
     if not dry_run:
         await target.nodes.check_restore_support()
+    if cold_pack_bytes:
+        target = replace(target, cold=ColdMessageMover(PackClient(target.nodes), cold_pack_bytes))
     totals = ClusterRestoreResult()
     policy = RestorePolicy(same_account=False, keep=True, stay_deleted=True, requeue=requeue)
     newest = await call_store(store, _find_newest_backup, store, cluster_id)
@@ -191,6 +199,9 @@ async def restore_cluster(
             await _restore_shard(
                 target, shard, policy, totals, dry_run=dry_run, on_progress=on_progress
             )
+            if target.cold is not None:
+                await target.cold.flush()
+                totals.cold = target.cold.moved
             totals.shards += 1
             totals.clock_ms = max(totals.clock_ms, shard.clock_ms)
     return totals
@@ -299,9 +310,19 @@ async def _write(
     # in-place restore would expunge the mail that arrives before it has listed the messages.
     if policy.keep:
         await documents.write(dry_run=dry_run)
-    fetch_hashes = partial(target.nodes.fetch_contents, _find_shard(target.map, name), name)
+    group = _find_shard(target.map, name)
+    fetch_hashes = partial(target.nodes.fetch_contents, group, name)
     contents = AccountContents(target.client, name, fetch_hashes)
-    writer = AccountWriter(target.client, snapshot, name, policy, contents, on_progress=on_progress)
+    on_stored = partial(target.cold.add, group, snapshot) if target.cold is not None else None
+    writer = AccountWriter(
+        target.client,
+        snapshot,
+        name,
+        policy,
+        contents,
+        on_progress=on_progress,
+        on_stored=on_stored,
+    )
     result = await writer.write(dry_run=dry_run)
     if not policy.keep:
         await documents.write(dry_run=dry_run)

@@ -1,4 +1,4 @@
-"""The `mailraft restore` commands: restore one account, or a whole cluster into a new one."""
+"""The `mailraft restore` commands: restore one account, lost packs, or a whole cluster."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.cli.backup import packs
 from mailraft.cluster.cli.backup.backup import (
     ClusterIdOption,
     ScratchOption,
@@ -31,7 +32,9 @@ if TYPE_CHECKING:
     from mailraft.v1 import admin_pb2
 
 app = typer.Typer(
-    help="Restore from a backup: account, cluster.", no_args_is_help=True, rich_markup_mode=None
+    help="Restore from a backup: account, cluster, packs.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 
 
@@ -121,7 +124,7 @@ async def restore_account(
         f" changed={result.changed} expunged={result.expunged} kept={result.kept}"
         f" mailboxes={result.mailboxes}"
     )
-    line += _format_document_counts(result.documents, result.requeued)
+    line += _format_counts(documents=result.documents, requeued=result.requeued)
     if result.left:
         line += (
             f" left={len(result.left)} (newer mailboxes that were kept because they received mail)"
@@ -142,6 +145,13 @@ async def restore_cluster(
         str, typer.Option("--backup", metavar="ID", help="Start from this backup.")
     ] = "",
     requeue: RequeueOption = False,
+    keep_local: Annotated[
+        bool,
+        typer.Option(
+            "--keep-local",
+            help="Keep formerly cold bodies on the nodes, even if they have a bucket.",
+        ),
+    ] = False,
     of: ClusterIdOption = "",
     key_file: KeyFileOption = None,
     scratch: ScratchOption = None,
@@ -151,7 +161,8 @@ async def restore_cluster(
 
     The cluster may differ in size from the original. Cluster settings (`mailraft settings get`) are
     restored too. If the restore is interrupted, run it again to resume. Clients may use the new
-    cluster during the restore, and their changes are kept.
+    cluster during the restore, and their changes are kept. If the nodes have a bucket, the bodies
+    that were cold are moved to it during the restore.
 
     Example: mailraft restore cluster --store /srv/backup
     """
@@ -167,7 +178,10 @@ async def restore_cluster(
         settings = await asyncio.to_thread(
             restore.read_settings, backup_store, cluster_id, at_ms=at, backup=backup
         )
-        changed = await _restore_settings(session, settings, dry_run=dry_run)
+        uses_bucket = not keep_local and await _has_bucket(session, target)
+        changed, pack_bytes = await _restore_settings(
+            session, settings, uses_bucket=uses_bucket, dry_run=dry_run
+        )
         with show_progress("restoring", 2 * manifests[-1].size_bytes if manifests else 0) as bar:
             result = await restore.restore_cluster(
                 backup_store,
@@ -176,24 +190,32 @@ async def restore_cluster(
                 at_ms=at,
                 backup=backup,
                 requeue=requeue,
+                cold_pack_bytes=pack_bytes,
                 dry_run=dry_run,
                 scratch_directory=scratch,
                 on_progress=bar.advance,
             )
+    if settings is not None and settings.cold_after_ms and not uses_bucket:
+        result.notes.append(
+            "all bodies were restored to the nodes, without the settings of cold storage; to move "
+            "them, give every node a bucket and run: mailraft cold enable"
+        )
     line = (
         f"restored shards={result.shards} accounts={result.accounts} messages={result.messages} "
         f"appended={result.appended} kept={result.kept} deleted={result.deleted} "
         f"bytes={format_size(result.new_bytes)} newest={format_time(result.clock_ms)} "
         f"settings={','.join(changed) or 'unchanged'}"
-        f"{_format_document_counts(result.documents, result.requeued)} "
+        f"{_format_counts(documents=result.documents, requeued=result.requeued, cold=result.cold)} "
         f"in {time.monotonic() - start_s:.1f} s"
     )
     session.print_result(line, {**asdict(result), "settings": changed}, dry=dry_run)
     _report_problems(session, result.notes, [*result.failed, *result.damaged])
 
 
-def _format_document_counts(documents: int, requeued: int) -> str:
-    counts = {"documents": documents, "requeued": requeued}
+app.command("packs")(packs.restore_packs)
+
+
+def _format_counts(**counts: int) -> str:
     return "".join(f" {name}={count}" for name, count in counts.items() if count)
 
 
@@ -211,17 +233,36 @@ def _report_problems(session: CommandSession, notes: list[str], problems: list[s
 
 
 async def _restore_settings(
-    session: CommandSession, saved: admin_pb2.Settings | None, *, dry_run: bool
-) -> list[str]:
-    """Restore the cluster settings from the backup and return the names of those that differed."""
+    session: CommandSession, saved: admin_pb2.Settings | None, *, uses_bucket: bool, dry_run: bool
+) -> tuple[list[str], int]:
+    """Restore the cluster settings from the backup.
+
+    Returns the names of those that differed, and the size of the packs for formerly cold bodies,
+    which is 0 if they stay local.
+    """
+    from mailraft.node.cold.settings import FIELDS, ColdSettings
+
     if saved is None:
-        return []
+        return [], ColdSettings().pack_bytes if uses_bucket else 0
     current = await session.operator.settings()
-    names = [each.name for each in saved.DESCRIPTOR.fields if each.name != "etag"]
+    # What an operator has chosen for the new cluster's cold storage takes precedence.
+    is_chosen = bool(current.cold_after_ms or current.cold_recall)
+    cold = ColdSettings.from_policy(current if is_chosen else saved)
+    moves = uses_bucket and not cold.recall
+    skipped = ("etag", *(() if moves and not is_chosen else FIELDS))
+    names = [each.name for each in saved.DESCRIPTOR.fields if each.name not in skipped]
     changed = [name for name in names if getattr(current, name) != getattr(saved, name)]
     if changed:
         await session.operator.change_settings(saved, changed, validate=dry_run)
-    return [name.removesuffix("_ms") for name in changed]
+    return [name.removesuffix("_ms") for name in changed], cold.pack_bytes if moves else 0
+
+
+async def _has_bucket(session: CommandSession, target: RestoreTarget) -> bool:
+    """Return whether any node has a bucket. The first move names a node that has none."""
+    from mailraft.cluster.ops.cold_storage import ColdStorageAdmin
+
+    async with ColdStorageAdmin(target.map, session.connection.credentials) as admin:
+        return any(node.url for node in (await admin.fetch_status()).nodes)
 
 
 @asynccontextmanager

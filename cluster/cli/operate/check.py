@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.cli.backup import packs
 from mailraft.cluster.cli.observe import perf, status
 from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.ops.checks import IntegrityChecker, NodeScrubResult
 
 app = typer.Typer(
-    help="Check the cluster: health, perf, hash, blobs, repair.",
+    help="Check the cluster: health, perf, hash, blobs, packs, repair.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -65,6 +66,9 @@ async def check_blobs(session: CommandSession) -> None:
     document = {"status": verdict, "totals": totals, "replicas": [asdict(each) for each in results]}
     session.print_result("\n".join([*map(str, results), total]), document)
     raise typer.Exit(_choose_exit_code(has_errors=has_errors, missing=missing))
+
+
+app.command("packs")(packs.check_packs)
 
 
 @app.command("repair")

@@ -11,6 +11,7 @@ import typer
 
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli import describe
+from mailraft.cluster.cli.backup import packs
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import (
     CommandSession,
@@ -28,7 +29,7 @@ from mailraft.v1 import job_pb2
 from mailraft.wire import errors
 
 app = typer.Typer(
-    help="Operations that can lose mail: recover, drop-copies.",
+    help="Operations that can lose mail: recover, drop-copies, drop-packs.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -111,10 +112,12 @@ async def recover(
                 typer.echo(f"{describe.format_shard_name(lost.group)} is available again{without}")
     job = await _start_rebalance(session)
     line = f"recovered {_format_shard_names(recovered)} in {time.monotonic() - start_s:.1f} s"
-    document |= {"job": job, "lost_bodies": lost_bodies}
+    # The lost majority may have repacked bodies and deleted the packs that the survivor knows.
+    repair_packs = await packs.has_doubtful_packs(session, [e.group for e in recovered if e.group])
+    document |= {"job": job, "lost_bodies": lost_bodies, "repair_packs": repair_packs}
     session.print_result(f"{line}; job {job} places new replicas where it can", document)
     if session.output is Output.TABLE:
-        _print_next_steps(plan, lost_bodies)
+        _print_next_steps(plan, lost_bodies, repair_packs=repair_packs)
 
 
 @app.command("drop-copies")
@@ -150,6 +153,29 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
             _confirm_typed(f"drop copies of {nodes}")
             await recoverer.drop(plan.kept)
     session.print_result(f"dropped {len(kept)} copies", document, dry=dry_run)
+
+
+@app.command("drop-packs")
+@admin_command
+async def drop_packs(session: CommandSession, dry_run: DryRunOption = False) -> None:
+    """Delete the packs that a recovery left behind in the bucket.
+
+    These packs were written by the lost replicas, and may hold the only copy of lost messages. The
+    command first reads every cold body of the affected shards, and keeps the packs of a shard in
+    which one is missing.
+
+    Example: mailraft unsafe drop-packs --dry-run
+    """
+    async with packs.open_pack_client(session) as (client, cluster_map):
+        groups = packs.list_groups(cluster_map)
+        counts = {group: await client.drop_unknown(group, dry_run=True) for group in groups}
+        affected = [group for group in groups if counts[group]]
+        if affected and not dry_run:
+            _confirm_typed(f"drop packs of {' '.join(map(describe.format_shard_name, affected))}")
+            counts = {group: await client.drop_unknown(group, dry_run=False) for group in affected}
+    total = sum(counts.values())
+    line = f"dropped {total} packs" if total else "there are no packs to drop"
+    session.print_result(line, {"packs": total, "shards": affected}, dry=dry_run and bool(total))
 
 
 def _apply_copy_options(plan: RecoveryPlan, choices: list[str]) -> RecoveryPlan:
@@ -280,8 +306,10 @@ async def _start_rebalance(session: CommandSession) -> str:
     return (await session.start_or_join_job(start_job(), spec)).id
 
 
-def _print_next_steps(plan: RecoveryPlan, lost_bodies: int) -> None:
+def _print_next_steps(plan: RecoveryPlan, lost_bodies: int, *, repair_packs: bool) -> None:
     steps = []
+    if repair_packs:
+        steps.append("mailraft restore packs, because cold bodies may be missing from their packs")
     if lost_bodies:
         steps.append(
             "list the lost bodies with mailraft check blobs, and recover them with mailraft restore"

@@ -176,7 +176,7 @@ class ScrubResponse(_message.Message):
     def kept_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def lost_packs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Describes each missing or damaged pack that this node has found and that still holds bodies."""
+        """For each shard in which this node has found lost packs, a description of one of them."""
 
     def __init__(
         self,
