@@ -54,7 +54,7 @@ class BackupSource:
         """
         self.snapshot = store.snapshot(group, bodies_above=bodies_above)
         self._view, self._first = store.view(group).pin(), (bodies_above + 1, 0)
-        self._group, self._generation = group, store.generation(group)
+        self._store, self._group, self._generation = store, group, store.generation(group)
         self._cold, self._run_in_thread, self._skip_lost = cold, run_in_thread, skip_lost
 
     async def iter_packs(self) -> AsyncIterator[SnapshotPack]:
@@ -111,6 +111,7 @@ class BackupSource:
                 f"cannot read the cold bodies of shard {self._group}: {error}"
             ) from error
         if read.lost:
+            await self._check_still_located(batch, read)
             cause = next(iter(read.lost.values()))
             if not self._skip_lost:
                 # A backup that silently lacked the bodies would displace the ones that have them.
@@ -122,6 +123,22 @@ class BackupSource:
                 "shard %d: a backup omits %d bodies, because %s", self._group, len(read.lost), cause
             )
         return [(self._key(position), read.found[position]) for position in sorted(read.found)]
+
+    async def _check_still_located(
+        self, batch: list[bulk.BodyLocation], read: bulk.BulkRead
+    ) -> None:
+        """Raise UnavailableError if a pack seems lost only because it died during the backup."""
+        for each in batch:
+            if each.position in read.lost:
+                view = self._store.view(self._group)
+                body = rows.read_body(view, *each.position)
+                pack = None if body is None else rows.read_pack(view, body.pack)
+                if pack is None or pack.name != each.pack.name:
+                    raise errors.UnavailableError(
+                        f"the pack {each.pack.name} was deleted during the backup of shard "
+                        f"{self._group}; the setting cold_grace must exceed the time of a backup"
+                    )
+                await asyncio.sleep(0)
 
     def _key(self, position: rows.Position) -> bytes:
         return keys.body(self._group, self._generation, *position)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,8 @@ from mailraft.cluster.backup.restoring.restore import (
 from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.node.admin import backup_source
+from mailraft.node.cold.monitor import AccessMonitor
+from mailraft.node.server import NodeOptions
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 from mailraft.wire.object_storage import BucketUnavailableError
@@ -41,6 +44,9 @@ PACK_BYTES = 64 * 1024
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ColdCluster]:
     """Yield one node with a bucket. Failed calls are retried without a delay."""
     monkeypatch.setattr(creating, "RETRY_DELAY_S", 0.0)
+    # The search index and the access monitor would make requests of their own.
+    monkeypatch.setattr("cold_cluster.NodeOptions", partial(NodeOptions, search_index=False))
+    monkeypatch.setattr(AccessMonitor, "run", lambda *_: asyncio.Event().wait())
     async with run_cold_cluster(tmp_path / "source") as running:
         running.policy.cold_pack_bytes = PACK_BYTES
         yield running
@@ -48,12 +54,14 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 @pytest.fixture
 async def nodes(cluster: ColdCluster) -> AsyncIterator[BackupNodeClient]:
+    """Yield the backup client for the node."""
     async with BackupNodeClient(cluster.map, Insecure()) as client:
         yield client
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> DirectoryStore:
+    """Return an empty backup store."""
     return DirectoryStore(tmp_path / "store", create=True)
 
 
@@ -67,6 +75,7 @@ def read_backup(store: DirectoryStore, cluster: ColdCluster) -> list[bytes]:
 
 
 def fail_request(_request: str) -> None:
+    """Fail a request to the bucket."""
     raise BucketUnavailableError("the bucket is down")
 
 
@@ -147,6 +156,18 @@ async def test_a_backup_never_omits_a_cold_body_silently(
     assert f"{lost.live_bodies} bodies cannot be restored" in problem
 
 
+async def test_a_pack_that_dies_during_a_backup_is_not_lost(cluster: ColdCluster) -> None:
+    """The backup must start again, even if it may skip lost bodies."""
+    await store_cold_messages(cluster, OLD[:5])
+    source = backup_source.BackupSource(
+        cluster.store(), SHARD, 0, cluster.node.cold_access, asyncio.to_thread, skip_lost=True
+    )
+    await cluster.recall_all()
+    cluster.objects.clear()
+    with pytest.raises(errors.UnavailableError, match="deleted during the backup"):
+        _ = [each async for each in source.iter_packs()]
+
+
 async def test_the_log_is_archived_while_base_backups_fail(
     cluster: ColdCluster, nodes: BackupNodeClient, store: DirectoryStore
 ) -> None:
@@ -172,7 +193,7 @@ async def test_a_cluster_restore_moves_cold_bodies_pack_by_pack(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The restore stops when it cannot move, resumes, and leaves only recent mail local."""
-    monkeypatch.setattr(node_client, "RETRY_S_MAX", 0.0)
+    monkeypatch.setattr("mailraft.node.cold.readiness.FAILURE_S", 0.0)
     old = OLD + make_messages(1, 1_200_000)
     await store_cold_messages(cluster, old)
     await store_messages(cluster.mail, RECENT)
@@ -186,11 +207,12 @@ async def test_a_cluster_restore_moves_cold_bodies_pack_by_pack(
         restore = partial(
             restore_cluster, store, cluster.map.cluster_id, target, cold_pack_bytes=PACK_BYTES
         )
-        with pytest.raises(ColdMoveError, match="the bucket is down"):
-            await restore()
+        with monkeypatch.context() as patch:
+            patch.setattr(node_client, "RETRY_S_MAX", 0.0)
+            with pytest.raises(ColdMoveError, match="the bucket is down"):
+                await restore()
         assert len(new.list_local_bodies()) < len(OLD)
         new.before_request = lambda _: None
-        new.node.cold.readiness._results.clear()
         result = await restore()
         assert (result.messages, result.damaged) == (len(old + RECENT), [])
         assert result.cold == new.state.bodies == cluster.state.bodies
