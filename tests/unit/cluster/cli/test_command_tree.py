@@ -29,7 +29,7 @@ READ_ONLY = {
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
     *("alias list", "account list", "mailbox list", "mail search", "mail watch", "index status"),
     *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list", "domain list"),
-    *("who", "backup list-keys", "cold check", "cold status"),
+    *("who", "backup list-keys", "cold check", "cold status", "check packs"),
 }
 # These spellings mean the same as an option that other commands have, so no command may offer them.
 SYNONYMS = {
