@@ -254,15 +254,16 @@ class Dispatcher:
 
         replace_unsupported_level(request, self.table.topology, self._capabilities)
         destination = self._find_destination(self.table.topology, method, request)
-        started = None
+        started: tuple[AsyncGenerator[Message, None], Message | None] | None = None
         if cold_reads.may_defer(request):
             with cold_reads.DeferredColdRead(request):
                 call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
                 started = await self.run(call, start_stream)
             destination = cold_reads.to_cold_destination(destination)
-        responses, response = started or await self.run(
-            RoutedCall(nodes.balancer, destination, end_s, stream=True), start_stream
-        )
+        if started is None:
+            call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
+            started = await self.run(call, start_stream)
+        responses, response = started
         try:
             while response is not None:
                 yield response
