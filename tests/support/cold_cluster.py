@@ -11,9 +11,10 @@ reject writes once their clock has been advanced by seven days.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 from random import Random
 
 from prometheus_client import CollectorRegistry
@@ -100,6 +101,12 @@ class ColdCluster:
 
             def _replicas_to_maintain(self) -> Iterable[Replica]:
                 return ()
+
+            def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
+                if name == "cold storage monitor":  # Its periodic requests would be counted.
+                    work.close()
+                else:
+                    super()._start_task(work, name)
 
         self.registries[number] = CollectorRegistry()
         shared = ColdOptions(self.bucket.url, self.key_file, open_bucket=lambda: self.bucket)
