@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 from statistics import mean
 
+from tests.system.cold.control import list_full_nodes
 from tests.system.witness.layout import wait_until_replicated
 
 from bench.cold.progress import report
@@ -38,10 +39,6 @@ class ReplicaDisk:
     body_bytes: float
     row_bytes: float
     index_bytes: float
-
-
-def list_full_nodes(cluster: LocalCluster) -> list[int]:
-    return [node for node in cluster.nodes if node not in cluster.witnesses]
 
 
 def measure_directories(cluster: LocalCluster, pattern: str = "*") -> float:

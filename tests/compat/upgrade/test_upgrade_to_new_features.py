@@ -65,11 +65,13 @@ async def replace_node_with_witness(cluster: VersionedCluster, load: Load) -> No
 
 async def enable_cold_storage(site: ColdSite, cluster: VersionedCluster, load: Load) -> None:
     """Add the bucket to one full node after the other. Moving needs it on both."""
+    key_file = cluster.folder / "cold.key"
+    create_key_file(key_file)
     enable = ("cold", "enable", "--after", "1s")
     for node in (1, 2):
         options = commands.build_connection_options(cluster)
         assert "not ready for cold storage" in await commands.run(*enable, *options, expect=1)
-        cluster.child(node).settings |= {"cold_url": COLD_URL, "cold_key_file": str(site.key_file)}
+        cluster.child(node).settings |= {"cold_url": COLD_URL, "cold_key_file": str(key_file)}
         await restart_nodes(cluster, load, [node], TREE_PYTHON)
         await wait_until_replicated(cluster)
     await control.change_settings(cluster, **SHORT_DELAYS)
@@ -86,12 +88,11 @@ async def test_upgraded_cluster_uses_a_witness_and_a_bucket(
     A witness and cold storage are refused until the upgrade is finalized. Clients of the last
     release, which know neither, read cold bodies while a full node is down.
     """
-    message, key_file = tmp_path / "message.eml", tmp_path / "mail.key"
+    message = tmp_path / "message.eml"
     message.write_bytes(b"Subject: from an old client\r\n\r\nhello\r\n")
-    create_key_file(key_file)
     async with VersionedCluster(tmp_path / "cluster", OPTIONS, before.python) as cluster:
         await cluster.wait_ready()
-        site = ColdSite(cluster, server, key_file)
+        site = ColdSite(cluster, server, tmp_path / "backup.key")
         await site.create_accounts()
         await site.deliver([2_000, 100_000, 1_400_000])
         async with (
@@ -111,6 +112,7 @@ async def test_upgraded_cluster_uses_a_witness_and_a_bucket(
             await verify_run(f"upgrade from {before.version}, witness, cold storage", cluster, load)
             delivered = sum(map(len, (await load.read_final_state()).values()))
             await control.wait_for_cold_bodies(cluster, site.body_count + delivered)
+            await site.wait_until_local_copies_are_gone()
             await load.check_bodies(delivered)
         await site.run("backup", "create", *site.backup_options)
 

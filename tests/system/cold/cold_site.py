@@ -15,6 +15,8 @@ from tests.system.cold.control import DAY_MS, SECOND_MS
 
 import commands
 from mailraft.client import Consistency
+from mailraft.cluster.backup.stores.key_file import create_key_file
+from mailraft.cluster.ops import metrics
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire import passwords
 from mailraft.wire.object_storage import Bucket
@@ -50,8 +52,9 @@ def build_message(number: int, size_bytes: int = 20_000) -> bytes:
 class ColdSite:
     """Delivers mail to a cluster, moves it to the bucket, and compares what is read back."""
 
-    def __init__(self, cluster: LocalCluster, server: SeaweedFs, key_file: Path) -> None:
-        self.cluster, self.server, self.key_file = cluster, server, key_file
+    def __init__(self, cluster: LocalCluster, server: SeaweedFs, backup_key: Path) -> None:
+        self.cluster, self.server, self._backup_key = cluster, server, backup_key
+        create_key_file(backup_key)
         # The content of each account's messages by ID, in the order of delivery.
         self.mail: dict[str, dict[str, bytes]] = {account: {} for account in ACCOUNTS}
         self._numbers = itertools.count(1)
@@ -67,12 +70,12 @@ class ColdSite:
 
     @property
     def backup_options(self) -> tuple[str, ...]:
-        return ("--store", BACKUP_URL, "--key-file", str(self.key_file))
+        return ("--store", BACKUP_URL, "--key-file", str(self._backup_key))
 
-    async def run(self, *arguments: str, expect: int = 0) -> Any:
+    async def run(self, *arguments: str) -> Any:
         """Run a `mailraft` command against the cluster, and return its parsed JSON output."""
         options = commands.build_connection_options(self.cluster)
-        return await commands.run_json(*arguments, *options, expect=expect)
+        return await commands.run_json(*arguments, *options)
 
     async def create_accounts(self) -> None:
         async with self.cluster.client(deadline_s=CLIENT_DEADLINE_S) as client:
@@ -101,6 +104,30 @@ class ColdSite:
         await self.start_moving()
         await control.wait_for_cold_bodies(self.cluster, self.body_count)
         await control.change_settings(self.cluster, cold_after_ms=DAY_MS)
+        await self.wait_until_local_copies_are_gone()
+
+    async def wait_until_local_copies_are_gone(self) -> None:
+        """Wait until every full node needs cold storage for the newest message of each account.
+
+        A node serves a cold body from its disk until its log is compacted, which removes the
+        oldest bodies first. The newest messages are in the nodes' caches afterwards.
+        """
+        async with (
+            self.cluster.client(deadline_s=CLIENT_DEADLINE_S) as client,
+            asyncio.timeout(control.DEADLINE_S),
+        ):
+            for node in await self.cluster.maps(control.list_full_nodes(self.cluster)):
+                replica = await self._find_replica(node)
+                for account, messages in self.mail.items():
+                    before = await self._count_cold_reads(node)
+                    while await self._count_cold_reads(node) <= before:
+                        await asyncio.sleep(control.POLL_INTERVAL_S)
+                        await client.fetch_body(
+                            account,
+                            next(reversed(messages)),
+                            consistency=Consistency.LINEARIZABLE,
+                            replica=replica,
+                        )
 
     async def assert_mail(self, node: int = 0) -> None:
         """Assert that each account has exactly its messages, on any node or on the given one."""
@@ -118,11 +145,17 @@ class ColdSite:
                 is_identical = found == list(messages.values())  # A diff would take minutes.
                 assert is_identical, account
 
+    async def _count_cold_reads(self, node: int) -> float:
+        address = self.cluster.metrics_address(f"n{node}")
+        while not (scrape := await metrics.scrape(address)).samples:  # noqa: ASYNC110
+            await asyncio.sleep(control.POLL_INTERVAL_S)
+        return scrape.total("mailraft_cold_reads_total")
+
     async def _find_replica(self, node: int) -> int:
         """Return the replica ID that a node has in all shards."""
         [cluster_map] = (await self.cluster.maps([node])).values()
         [found] = {
-            each.id
+            each.replica_id
             for shard in cluster_map.shards
             for each in shard.replicas
             if each.node_id == node

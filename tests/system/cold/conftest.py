@@ -12,7 +12,6 @@ from tests.system.faults.conftest import cache_bytecode  # noqa: F401 - an autom
 from tests.system.faults.rows import ROWS, format_table
 from tests.system.witness.layout import wait_until_replicated
 
-from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from seaweedfs import SeaweedFs, run_seaweedfs
 
@@ -39,12 +38,9 @@ async def site(
     server: SeaweedFs, tmp_path: Path, request: pytest.FixtureRequest
 ) -> AsyncIterator[ColdSite]:
     """Yield a cluster with empty accounts. A test may pass its LocalOptions as a parameter."""
-    key_file = tmp_path / "mail.key"
-    create_key_file(key_file)
-    options = getattr(request, "param", WITH_WITNESS)
-    options = replace(options, cold_url=COLD_URL, cold_key_file=key_file)
+    options = replace(getattr(request, "param", WITH_WITNESS), cold_url=COLD_URL)
     async with LocalCluster(tmp_path / "cluster", options) as cluster:
         await wait_until_replicated(cluster)
-        created = ColdSite(cluster, server, key_file)
+        created = ColdSite(cluster, server, tmp_path / "backup.key")
         await created.create_accounts()
         yield created

@@ -22,6 +22,11 @@ POLL_INTERVAL_S = 0.25
 SECOND_MS, DAY_MS = 1_000, 86_400_000
 
 
+def list_full_nodes(cluster: LocalCluster) -> list[int]:
+    """Return the numbers of the nodes that are not witnesses."""
+    return [node for node in cluster.nodes if node not in cluster.witnesses]
+
+
 def count_bodies(sizes_bytes: Iterable[int]) -> int:
     """Return the number of bodies in which messages of these sizes are stored."""
     return sum(

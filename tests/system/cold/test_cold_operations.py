@@ -15,6 +15,7 @@ from tests.system.witness.layout import assert_layout, connect_operator, wait_un
 import commands
 from mailraft.cluster.backup.stores.key_file import load_keys
 from mailraft.cluster.ops.local.cluster import LocalOptions
+from mailraft.cluster.ops.local.cold_storage import KEY_FILE
 from mailraft.node.cold.pack import open_pack
 from mailraft.wire.object_storage import ObjectMissingError
 
@@ -25,7 +26,7 @@ SIZES_BYTES = [2_000] * 10 + [100_000] * 3 + [1_400_000]
 
 def count_bodies_in_bucket(site: ColdSite) -> int | None:
     """Return how many bodies the key reveals, or None if a pack was deleted meanwhile."""
-    keys, bucket = load_keys(site.key_file), site.bucket
+    keys, bucket = load_keys(site.cluster.folder / KEY_FILE), site.bucket
     try:
         return sum(
             len(open_pack(keys, name, bucket.get(name).data)) for name in control.list_packs(bucket)
@@ -126,7 +127,7 @@ async def test_recall_survives_kills_and_empties_the_bucket(site: ColdSite) -> N
     await assert_layout(cluster, [1, 2], [3])
 
 
-@pytest.mark.parametrize("site", [LocalOptions(shards=2)], ids=[""], indirect=True)
+@pytest.mark.parametrize("site", [LocalOptions(shards=2)], ids=["three nodes"], indirect=True)
 async def test_forced_recovery_keeps_cold_bodies(site: ColdSite) -> None:
     """The only surviving node serves the cold bodies, and continues to move mail."""
     cluster = site.cluster

@@ -72,8 +72,9 @@ async def test_nodes_and_bucket_are_killed_while_mail_moves(site: ColdSite) -> N
         await verify_run("kills of each node, then of all and the bucket", cluster, load)
         delivered = sum(map(len, (await load.read_final_state()).values()))
         await control.wait_for_cold_bodies(cluster, site.body_count + delivered)
+        await site.wait_until_local_copies_are_gone()
         await load.check_bodies(delivered)
-    full_nodes = sorted(set(cluster.nodes) - set(cluster.witnesses))
+    full_nodes = control.list_full_nodes(cluster)
     for node in full_nodes:
         await site.assert_mail(node)
     await assert_layout(cluster, full_nodes, cluster.witnesses)
@@ -135,7 +136,7 @@ async def freeze_bucket(site: ColdSite) -> AsyncIterator[None]:
         yield
 
 
-@pytest.mark.parametrize("site", [WITH_GATEWAY], ids=[""], indirect=True)
+@pytest.mark.parametrize("site", [WITH_GATEWAY], ids=["witness"], indirect=True)
 @pytest.mark.parametrize("outage", [kill_bucket, freeze_bucket])
 async def test_only_cold_bodies_need_the_bucket(
     site: ColdSite, outage: Callable[[ColdSite], AbstractAsyncContextManager[None]]
@@ -148,7 +149,7 @@ async def test_only_cold_bodies_need_the_bucket(
     imap_port, pop3_port = (
         split_address(each)[1] for each in (cluster.imap_address, cluster.pop3_address)
     )
-    await site.deliver([2_000, 300_000, 1_400_000])
+    await site.deliver([2_000, 300_000, 1_400_000, 3_000])
     cold = list(site.mail[ALICE].values())
     listed = await list_mailbox(imap_port)
     await site.move_all()
@@ -156,9 +157,11 @@ async def test_only_cold_bodies_need_the_bucket(
     async with run_second_gateway(cluster) as second_port:
         async with outage(site):
             assert await list_mailbox(second_port) == listed
-            for number in range(1, len(cold) + 1):
+            for number in range(1, len(cold)):
                 *_, status = await fetch_body(second_port, number)
                 assert status.startswith("NO [UNAVAILABLE]"), status
+            # The nodes have cached the newest message.
+            assert cold[-1].decode() in (await fetch_body(second_port, len(cold)))[0]
             async with connect_pop3(pop3_port) as pop3:
                 assert (await pop3("RETR 1")).result == "-ERR SYS/TEMP"
                 assert (await pop3("TOP 1 0")).result == "+OK"

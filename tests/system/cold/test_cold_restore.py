@@ -10,6 +10,7 @@ import pytest
 from tests.system.cold import control
 from tests.system.cold.cold_site import ACCOUNTS, SUBJECT, ColdSite
 
+import commands
 from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
@@ -20,7 +21,7 @@ LARGE_BYTES = 1_400_000  # A message of this size is stored in several parts.
 
 
 async def destroy(site: ColdSite) -> None:
-    """Kill the nodes, and delete all files of the cluster, including its certificates."""
+    """Kill the nodes, and delete all files of the cluster, including its key for cold storage."""
     site.cluster.kill_all_nodes()
     await site.cluster.stop()
     shutil.rmtree(site.cluster.folder)
@@ -57,7 +58,7 @@ async def test_restored_cluster_has_its_own_packs(site: ColdSite, tmp_path: Path
     await site.move_all()
     await site.deliver([4_000])
     await site.run("backup", "stream", "--for", "8", *site.backup_options)
-    assert (await site.run("backup", "verify", *site.backup_options))["problems"] == []
+    assert (await commands.run_json("backup", "verify", *site.backup_options))["problems"] == []
     options = site.cluster.options
     await destroy(site)
 
@@ -69,7 +70,8 @@ async def test_restored_cluster_has_its_own_packs(site: ColdSite, tmp_path: Path
     async with LocalCluster(tmp_path / "new", options) as site.cluster:
         await site.cluster.wait_ready()
         await site.run("restore", "cluster", *site.backup_options)
-        assert control.list_packs(site.bucket).items() >= old_packs.items()
+        assert (await control.fetch_status(site.cluster)).totals["cold_bodies"] > 0
+        assert control.list_packs(site.bucket).items() > old_packs.items()
         site.bucket.delete(list(old_packs))
         await site.assert_mail()
         await site.move_all()
