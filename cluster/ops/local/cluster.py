@@ -516,6 +516,8 @@ class LocalCluster:
         copies = [self.data_folder(node.id) / FILE_NAME for node in first.nodes]
         newest = max((first, *map(_load_map_copy, copies)), key=lambda each: each.epoch)
         if newest.epoch > first.epoch:
+            # A node's copy omits the level, and the router keeps this map until the next epoch.
+            newest.feature_level = max(newest.feature_level, first.feature_level)
             mapfile.save(path, newest)
         return newest
 
