@@ -296,5 +296,8 @@ def _summarize(error: Exception) -> str:
     if match:
         summary = f"{match[1]}: {match[2]}"
     elif cause := _NETWORK_CAUSE.search(details):
-        summary = f"{summary.strip()} ({cause[0]})"
+        # The rest of the text names the object and the elapsed time, which vary by request.
+        server = re.search(r"https?://[^/\s]+", summary)
+        summary = f"no response from {server[0]}" if server else summary.strip()
+        summary += f" ({cause[0]})"
     return " ".join(summary.split())[:400]
