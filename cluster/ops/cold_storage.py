@@ -115,24 +115,35 @@ class ColdStorageAdmin(NodePool):
             all_leaders_recall=all(responses[node].recalling for node, _ in newest.values()),
         )
 
-    async def check(self) -> dict[str, str]:
+    async def check(self, *, ignore_lost_packs: bool = False) -> dict[str, str]:
         """Check every full node now, and return its problem by name, or "" if it is ready."""
         nodes = self.full_nodes
-        problems = await self._check_writers({node: [] for node in nodes})
+        request = pb.CheckColdAccessRequest(ignore_lost_packs=ignore_lost_packs)
+        problems = await self._send_checks(dict.fromkeys(nodes, request))
         passed = [node for node in nodes if node not in problems]
-        # In a ring, one reader per node suffices to show that all of them share the bucket.
-        ring = {node: [passed[at - 1]] for at, node in enumerate(passed) if len(passed) > 1}
-        problems |= await self._check_writers(ring)
+        if len(passed) > 1:
+            # In a ring, one reader per node suffices to show that all of them share the bucket.
+            ring = {node: [passed[at - 1]] for at, node in enumerate(passed)}
+            problems |= await self._send_checks(
+                {node: pb.CheckColdAccessRequest(readers=each) for node, each in ring.items()}
+            )
         return {self.names[node]: problems.get(node, "") for node in nodes}
 
-    async def _check_writers(self, readers: Mapping[int, Sequence[int]]) -> dict[int, str]:
+    async def accept_bucket(self) -> dict[str, str]:
+        """Permit new packs although the existing ones are lost, and return any problem by node."""
+        request = pb.CheckColdAccessRequest(ignore_lost_packs=True, accept_bucket=True)
+        problems = await self._send_checks({self.full_nodes[0]: request})
+        return {self.names[node]: problem for node, problem in problems.items()}
+
+    async def _send_checks(
+        self, requests: Mapping[int, pb.CheckColdAccessRequest]
+    ) -> dict[int, str]:
         async def check(node: int) -> dict[int, str]:
             stub = ColdStorageServiceStub(self.channel(node))
-            request = pb.CheckColdAccessRequest(readers=readers[node])
-            response = await stub.CheckColdAccess(request, timeout=TIMEOUT_S)
+            response = await stub.CheckColdAccess(requests[node], timeout=TIMEOUT_S)
             return {each.node_id: each.problem for each in response.problems}
 
-        results = await self.call_all(check, readers)
+        results = await self.call_all(check, requests)
         problems = {node: _explain_error(error) for node, error in results.errors.items()}
         for found in results.responses.values():
             problems |= found

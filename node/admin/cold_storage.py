@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from mailraft.internal.v1 import cold_pb2, cold_storage_service_pb2_grpc
 from mailraft.internal.v1 import cold_storage_service_pb2 as pb
 from mailraft.node.cold.access import ColdAccess, OpenBucket
+from mailraft.node.cold.continuity import accept_bucket
 from mailraft.node.cold.monitor import AccessMonitor
 from mailraft.node.cold.readiness import Readiness, get_probe_name, read_probe
 from mailraft.node.common.interfaces import ClusterView, GroupId
@@ -111,6 +112,10 @@ class ColdStorageService(cold_storage_service_pb2_grpc.ColdStorageServiceService
         node = self._view.node
         try:
             opened = await asyncio.to_thread(self._check_permissions)
+            if request.accept_bucket:
+                await asyncio.to_thread(
+                    accept_bucket, self._view.cluster_id, opened.quick_bucket, opened.keys
+                )
         except BucketError as error:
             problems = {node: str(error)}
         else:
@@ -118,7 +123,9 @@ class ColdStorageService(cold_storage_service_pb2_grpc.ColdStorageServiceService
                 readers = set(request.readers)
                 problems = await self._readiness.check(readers, opened.quick_bucket, opened.keys)
             else:
-                problems = {node: await self._state.monitor.check()}
+                problems = {
+                    node: "" if request.ignore_lost_packs else await self._state.monitor.check()
+                }
         return pb.CheckColdAccessResponse(
             problems=[
                 pb.ColdAccessProblem(node_id=each, problem=text)

@@ -7,27 +7,21 @@ an outage, rejected credentials, a wrong bucket and a missing key, and transfers
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
-import random
 from collections.abc import Callable, Iterable
 
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold.access import ColdAccess
-from mailraft.node.common.interfaces import GroupId
+from mailraft.node.cold.samples import PackSample, choose_samples, find_pack_problem
 from mailraft.node.common.timer import Sleep
 from mailraft.node.engine.errors import EngineError
-from mailraft.node.mailstore.cold import names, rows
+from mailraft.node.mailstore.cold import rows
 from mailraft.node.replica.shard import Replica
-from mailraft.wire.encryption import HEADER_BYTES, read_key_id
-from mailraft.wire.object_storage import BucketError, ObjectMissingError
+from mailraft.wire.object_storage import BucketError
 
 log = logging.getLogger(__name__)
 
 INTERVAL_S, RETRY_S = 60.0, 5.0
-_SCANNED_PACKS_MAX = 100
-
-Sample = tuple[GroupId, bytes]  # A shard and the ID of one of its packs.
 
 
 class AccessMonitor:
@@ -42,7 +36,7 @@ class AccessMonitor:
         self._access, self._replicas, self._is_moving = access, replicas, is_moving
         self._lock = asyncio.Lock()
         # A pack that failed is checked again, so that the alarm lasts as long as its cause.
-        self._failed: Sample | None = None
+        self._failed: PackSample | None = None
         self.problem = ""
 
     async def run(self, sleep: Sleep) -> None:
@@ -69,12 +63,13 @@ class AccessMonitor:
             return problem
 
     async def _find_problem(self) -> str:
-        sample = self._failed if self._read_sealed(self._failed) else self._choose_sample()
-        record = self._read_sealed(sample)
-        if record is None and not self._needs_access():
+        sample = self._failed
+        if sample is None or not self._is_live(sample):
+            sample = next(iter(choose_samples(self._replicas(), 1)), None)
+        if sample is None and not self._needs_access():
             return ""
-        problem = await asyncio.to_thread(self._read_header, record)
-        if record is not None and self._read_sealed(sample) is None:
+        problem = await asyncio.to_thread(self._read, sample)
+        if sample is not None and not self._is_live(sample):
             return self.problem  # The pack may have been deleted during the request.
         self._failed = sample if problem else None
         return problem
@@ -84,44 +79,19 @@ class AccessMonitor:
         shards = [rows.read_shard(each.view) for each in self._replicas() if not each.stopped]
         return any(self._is_moving() or (each is not None and each.packs) for each in shards)
 
-    def _read_header(self, record: cold_pb2.PackRecord | None) -> str:
-        url = self._access.options.url
+    def _read(self, sample: PackSample | None) -> str:
         try:
             opened = self._access.open()
-            if record is None:
+            if sample is None:
                 return ""
-            header = opened.quick_bucket.get_range(record.name, 0, HEADER_BYTES)
-        except ObjectMissingError:
-            assert record is not None
-            return f"the pack {record.name} is not in {url}: the bucket is wrong, or has lost it"
+            return find_pack_problem(opened.quick_bucket, opened.keys, sample.record)
         except BucketError as error:
             return str(error)
-        if header != record.encryption_header:
-            return f"the pack {record.name} in {url} is damaged"
-        key_id = read_key_id(header)
-        if all(each.id != key_id for each in opened.keys.keys):
-            return f"cold_key_file lacks the key {key_id}, which packs in the bucket need"
-        return ""
 
-    def _choose_sample(self) -> Sample | None:
-        replicas = [each for each in self._replicas() if not each.stopped]
-        random.shuffle(replicas)
-        for replica in replicas:
-            shard = rows.read_shard(replica.view)
-            if shard is None or not shard.bodies:
-                continue
-            for start in (random.randbytes(names.ID_BYTES), b""):
-                packs = rows.scan_packs(replica.view, start)
-                for pack, record in itertools.islice(packs, _SCANNED_PACKS_MAX):
-                    if record.state == cold_pb2.PACK_STATE_SEALED:
-                        return replica.group, pack
-        return None
-
-    def _read_sealed(self, sample: Sample | None) -> cold_pb2.PackRecord | None:
-        """Return the record of a pack if cold bodies are still located in it."""
+    def _is_live(self, sample: PackSample) -> bool:
+        """Return whether cold bodies of a local replica are still located in the pack."""
         for replica in self._replicas():
-            if sample is not None and replica.group == sample[0] and not replica.stopped:
-                record = rows.read_pack(replica.view, sample[1])
-                if record is not None and record.state == cold_pb2.PACK_STATE_SEALED:
-                    return record
-        return None
+            if replica.group == sample.group and not replica.stopped:
+                record = rows.read_pack(replica.view, sample.pack_id)
+                return record is not None and record.state == cold_pb2.PACK_STATE_SEALED
+        return False

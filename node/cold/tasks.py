@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from mailraft.node.cold.access import ColdAccess
+from mailraft.node.cold.continuity import ContinuityCheck
 from mailraft.node.cold.disk_check import DiskCheck
 from mailraft.node.cold.readiness import Readiness, connect_to_peers
 from mailraft.node.cold.reclaim import Reclaimer
@@ -52,6 +53,7 @@ class ColdTasks:
         # A check that an operator requests should not wait for an upload.
         self._threads = worker, prober = WorkerThread("cold storage"), WorkerThread("cold probe")
         self.readiness = Readiness(view, connect_to_peers(view, channels), now_s, prober.run)
+        self._continuity = ContinuityCheck(view.cluster_id, replicas, prober.run)
         throttle = Throttle(runtime.timer.lag.recent_lag_ms)
         self.context = ColdContext(
             cluster_id=view.cluster_id,
@@ -76,6 +78,8 @@ class ColdTasks:
             thread.close()
 
     async def _find_access_problem(self, group: GroupId, bucket: Bucket, keys: KeyRing) -> str:
+        if problem := await self._continuity.find_problem(bucket, keys):
+            return problem
         members = self._get_members(group)
         problem = await self.readiness.find_problem(members, bucket, keys)
         if not problem and members != self._get_members(group):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Annotated
 
@@ -17,7 +18,6 @@ from mailraft.cluster.ops.cold_storage import ColdStatus, ColdStorageAdmin
 from mailraft.cluster.progress import show_steps
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.v1 import admin_pb2
-from mailraft.wire import feature_levels
 
 POLL_INTERVAL_S = 1.0
 _RUNBOOK = "docs/runbooks/cold-storage-unavailable.md"
@@ -63,6 +63,10 @@ async def enable(
             help="Move a body this long after the cluster stored it, for example 90d.",
         ),
     ],
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Use this bucket and key although existing packs are lost."),
+    ] = False,
     dry_run: DryRunOption = False,
 ) -> None:
     """Start to move old bodies to the bucket, or change their age.
@@ -73,16 +77,12 @@ async def enable(
     """
     if not after:
         raise SettingsError("--after must be more than 0", "to stop moving: mailraft cold pause")
+    # This reports a feature level that is too low before any node is checked.
+    await _change_settings(session, after_ms=after, recall=False, dry_run=True)
     async with await _create_admin(session) as admin:
-        level = admin.map.feature_level or feature_levels.FIRST
-        feature_levels.require(feature_levels.COLD_STORAGE, level)
-        if failed := {name: text for name, text in (await admin.check()).items() if text}:
-            name, problem = next(iter(failed.items()))
-            others = f" ({len(failed) - 1} more nodes failed)" if len(failed) > 1 else ""
-            raise ColdNotReadyError(
-                f"{name} is not ready for cold storage: {problem}{others}",
-                "correct the cold_* settings of the nodes, and run: mailraft cold check",
-            )
+        _require_ready(await admin.check(ignore_lost_packs=force))
+        if force and not dry_run:
+            _require_ready(await admin.accept_bucket())
     await _change_settings(session, after_ms=after, recall=False, dry_run=dry_run)
     session.print_result(
         f"moving after={format_duration(after)}",
@@ -194,6 +194,16 @@ async def _change_settings(
     fields = ["cold_after_ms", "cold_recall"]
     changed = await session.operator.change_settings(requested, fields, validate=dry_run)
     return ColdSettings.from_policy(changed)
+
+
+def _require_ready(problems: Mapping[str, str]) -> None:
+    if failed := [(name, text) for name, text in problems.items() if text]:
+        name, problem = failed[0]
+        count = f" ({len(failed)} nodes failed the check)" if len(failed) > 1 else ""
+        raise ColdNotReadyError(
+            f"{name} is not ready for cold storage: {problem}{count}",
+            f"run `mailraft cold check`, and see {_RUNBOOK}",
+        )
 
 
 def _get_state(settings: ColdSettings, current: ColdStatus) -> str:

@@ -160,6 +160,12 @@ class CheckColdAccessRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     READERS_FIELD_NUMBER: _builtins.int
+    IGNORE_LOST_PACKS_FIELD_NUMBER: _builtins.int
+    ACCEPT_BUCKET_FIELD_NUMBER: _builtins.int
+    ignore_lost_packs: _builtins.bool
+    """Skips the check of the existing packs."""
+    accept_bucket: _builtins.bool
+    """Marks the bucket, so that new packs are written to it even if no existing pack is readable."""
     @_builtins.property
     def readers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The other nodes that must read the probe object."""
@@ -168,10 +174,12 @@ class CheckColdAccessRequest(_message.Message):
         self,
         *,
         readers: _abc.Iterable[_builtins.int] | None = ...,
+        ignore_lost_packs: _builtins.bool = ...,
+        accept_bucket: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["readers", b"readers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_bucket", b"accept_bucket", "ignore_lost_packs", b"ignore_lost_packs", "readers", b"readers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

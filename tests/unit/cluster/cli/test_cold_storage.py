@@ -174,8 +174,17 @@ async def test_move_outage_and_recall(site: ColdSite) -> None:
     assert site.registries[3].get_sample_value("mailraft_cold_access_failed") == 1
     site.fail_request = lambda _: None
     site.buckets[3] = {}
-    assert "the bucket is wrong" in await site.run("cold status", 1)
-    site.buckets[3] = site.objects
+    assert "is the wrong bucket" in await site.run("cold status", 1)
+    assert "is the wrong bucket" in await site.run("cold enable --after 1d", 1)
+    assert "is not in its bucket" in await site.run("cold enable --after 1d --force", 1)
+    empty: dict[str, bytes] = {}
+    site.buckets = dict.fromkeys(site.buckets, empty)
+    await site.run("cold enable --after 1d --force --dry-run")
+    assert not empty
+    await site.run("cold enable --after 1d --force")
+    assert list(empty) == [f"{site.map.cluster_id}/accepted"]
+    site.buckets = dict.fromkeys(site.buckets, site.objects)
+    await site.run("cold pause")
     site.key_file(3).unlink()
     create_key_file(site.key_file(3))
     assert f"n3: cold_key_file lacks the key {site.keys.current.id}" in await site.run(
