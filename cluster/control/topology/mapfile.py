@@ -52,6 +52,8 @@ def make(
         raise MapFileError(f"the number of shards must be from 1 to {SHARDS_MAX}, not {shards}")
     numbers = range(1, shards + 1)
     candidates = [PlacementNode.from_proto(node) for node in nodes]
+    if len({node.id for node in nodes}) < len(nodes):
+        raise MapFileError("the node numbers must be unique")
     _check_witness_hosts(candidates)
     placement = _place_replicas(select_shard_nodes(candidates, REPLICATION), numbers, REPLICATION)
     cluster_map = cluster_pb2.ClusterMap(

@@ -60,6 +60,13 @@ def test_a_shard_has_two_full_replicas_and_one_witness(hosts: str) -> None:
     assert [is_witness(each.replica_id) for each in cluster_map.meta.replicas] == [False] * 3
 
 
+def test_a_witness_needs_its_own_number() -> None:
+    """The error names the number as the cause, and not the host."""
+    nodes = [node(number, id=min(number, 2), host="", witness=number == 3) for number in (1, 2, 3)]
+    with pytest.raises(MapFileError, match="numbers must be unique"):
+        mapfile.make(nodes, 1)
+
+
 def test_full_replicas_are_preferred() -> None:
     """A witness gets no shard while three hosts have full nodes."""
     assert not any(each.witness for shard in make_map("abcD").shards for each in shard.replicas)

@@ -8,10 +8,12 @@ import pytest
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.setup import quorum
+from mailraft.cluster.setup.installer.archive import Bundle, write_bundle
 from mailraft.internal.v1.peer_service_pb2 import GetPositionResponse as Position
 from mailraft.node.common.interfaces import replica_id
 from meta_driver import make_initial_map
 from setup_runs import Administrator, get_address, name_hosts
+from simulated_host import SimulatedHost, install
 
 WITNESS = f"--witness=third={get_address(3)}"
 
@@ -51,6 +53,23 @@ def test_a_witness_host_gets_no_access_to_cold_storage(admin: Administrator) -> 
     for host, expected in (("mail1", set(files.values())), ("third", set())):
         names = {Path(each.path).name for each in admin.open_bundle(host).manifest.files}
         assert names & set(files.values()) == expected
+
+
+def test_the_bundle_of_a_witness_installs_no_mail_server(
+    admin: Administrator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The installer starts the node, and needs neither Postfix nor a certificate for clients."""
+    admin.create(*name_hosts(1, 2), WITNESS)
+    bundle, host = admin.open_bundle("third"), SimulatedHost(tmp_path / "host")
+    monkeypatch.setattr(host, "has_address", lambda address: address == get_address(3))
+    # The simulated host reads the version from a wheel that contains only that text.
+    wheel = {"program/wheels/mailraft.whl": bundle.manifest.version.encode()}
+    files = {each.member: bundle.read_file(each) for each in bundle.manifest.files}
+    files["program/platform.txt"] = bundle.read("program/platform.txt")
+    write_bundle(tmp_path / "third.bundle", bundle.manifest, files | wheel)
+    install(host, Bundle(tmp_path / "third.bundle"))
+    assert host.restarts == ["mailraft-node@3.service"]
+    assert not host.packages & {"postfix", "fail2ban"}
 
 
 @pytest.mark.parametrize(
