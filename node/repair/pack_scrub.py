@@ -48,6 +48,9 @@ class PackScrub:
         except (BucketError, errors.MailraftError) as error:
             self._context.metrics.errors.labels("scrub").inc()
             log.warning("shard %d: the scrub of its packs is incomplete: %s", group, error)
+        except Exception:  # New mail does not depend on packs, so the node keeps running.
+            self._context.metrics.errors.labels("scrub").inc()
+            log.exception("shard %d: the scrub of its packs failed", group)
         return len(self._lost.get(group, {}).keys() - known)
 
     def create_check(self, session: LeaderSession, days: set[int]) -> PackCheck:

@@ -30,7 +30,9 @@ async def test_pack_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
             await cold.deliver([100_000, 120_000, 5_000])
             await cold.move_all()
             await site.mailraft("backup", "create", "--store", str(site.store))
-            await cold.assert_mail(1)
+            await site.mailraft("check", "hash")
+            # The next scrub is then a day away, so it cannot salvage packs before the runbook.
+            await site.mailraft("check", "repair")
             old_packs = control.list_packs(cold.bucket).keys()
             data, stale = cluster.data_folder(1), tmp_path / "stale"
             cluster.terminate(1)
