@@ -43,7 +43,7 @@ class PackClient:
         request = pb.CheckPacksRequest(group=group, read=read)
 
         async def send(node: int) -> ShardPacks:
-            lost = []
+            lost: list[pb.LostPack] = []
             try:
                 async for response in self._get_stub(node).CheckPacks(request, timeout=SHARD_S_MAX):
                     if response.HasField("totals"):
