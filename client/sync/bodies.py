@@ -43,6 +43,7 @@ class BodyCalls(ClientBase):
 
         A complete message is verified against its SHA-256 digest, and a range against its expected
         size. Raises IntegrityError if that check fails, MessageNotFoundError, or BlobCorruptError.
+        Raises the retryable ColdStorageUnavailableError if the body is in a bucket that is down.
         """
         if length == 0:
             return b""

@@ -40,6 +40,7 @@ _HINTS: tuple[tuple[type[errors.MailraftError], str], ...] = (
     (errors.NoLeaderError, "an election is in progress: try again in a few seconds"),
     (errors.CommitUnknownError, "the outcome is unknown: check the result before you retry"),
     (errors.UnavailableError, "is the cluster running? see: mailraft cluster status"),
+    (errors.ColdStorageUnavailableError, "try again later, or see: mailraft cold status"),
     (errors.TimedOutError, "try again, or see: mailraft cluster status"),
     (errors.MethodNotAllowedError, "use an administrator certificate: --certs FOLDER/admin.pem"),
     (
@@ -163,7 +164,9 @@ def _find_hint(error: errors.MailraftError) -> str:
 def _choose_exit_code(error: errors.MailraftError) -> ExitCode:
     if isinstance(error, errors.NotFoundError):
         return ExitCode.NOT_FOUND
-    if isinstance(error, errors.UnavailableError | errors.TimedOutError):
+    if isinstance(
+        error, errors.UnavailableError | errors.TimedOutError | errors.ColdStorageUnavailableError
+    ):
         return ExitCode.UNAVAILABLE
     if isinstance(error, errors.InvalidArgumentError):
         return ExitCode.USAGE

@@ -27,6 +27,7 @@ from mailraft.gateway.learning import recorder, trainer
 from mailraft.gateway.learning.lessons import Verdict, build_entry_ref, store_lessons
 from mailraft.gateway.learning.rspamd import RspamdClient, RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
+from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import ServiceDownError, TemporaryError
 from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.server import Gateway, GatewayOptions
@@ -219,6 +220,25 @@ async def test_failures_are_retried(store: AsyncClient, rspamd: MockRspamd, tmp_
 
     rspamd.before = fail_first
     async with run_gateway(store, rspamd.endpoint):
+        await wait_until_drained(store)
+    assert (len(rspamd.lessons), rspamd.lessons[-1]) == (3, ("spam", build_message(1)))
+
+
+async def test_a_cold_message_waits_for_its_bucket(
+    store: AsyncClient, rspamd: MockRspamd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A lesson outlasts an outage of cold storage, and does not block those about other mail."""
+    read_message = trainer._read_message
+
+    async def fail_first(claim: Claim, blob_id: str) -> bytes | None:
+        message = await read_message(claim, blob_id)
+        if message == build_message(1) and len(rspamd.lessons) < 2:
+            raise errors.ColdStorageUnavailableError
+        return message
+
+    monkeypatch.setattr(trainer, "_read_message", fail_first)
+    async with run_gateway(store, rspamd.endpoint) as gateway:
+        await gateway.run("SELECT INBOX", "MOVE 1:3 Junk")
         await wait_until_drained(store)
     assert (len(rspamd.lessons), rspamd.lessons[-1]) == (3, ("spam", build_message(1)))
 

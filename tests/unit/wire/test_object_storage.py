@@ -91,6 +91,15 @@ def test_temporary_faults_are_retried(server: HTTPServer, bucket: S3Bucket, faul
     assert server.objects == {"/bucket/prefix/lock": b"two"}
 
 
+def test_a_client_with_a_timeout_retries_once(server: HTTPServer) -> None:
+    """A client for waiting readers gives up after its second attempt."""
+    quick = S3Bucket("s3://bucket/prefix", load_aws_config(os.environ), timeout_s=30.0)
+    server.faults += [(503, "SlowDown")] * 3
+    with pytest.raises(object_storage.BucketUnavailableError):
+        quick.get_range("pack", 0, 10)
+    assert len(server.faults) == 1
+
+
 @pytest.mark.parametrize(
     ("fault", "expected"),
     [

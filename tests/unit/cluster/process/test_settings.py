@@ -62,6 +62,13 @@ def test_settings_can_come_only_from_the_environment(monkeypatch: pytest.MonkeyP
         ({"insecure": False}, "bad setting certs_folder in {}: required unless insecure"),
         ({"listen_address": "10.0.0.1:7"}, "bad setting insecure in {}: allowed only if"),
         ({"peer_address": "10.0.0.1:7"}, "bad setting peer_address in {}: must be a loopback"),
+        ({"cold_key_file": "k"}, "bad setting cold_url in {}: required if cold_key_file"),
+        ({"cold_url": "https://b"}, "bad setting cold_url in {}: expected s3://"),
+        ({"cold_url": "s3://b/p"}, "bad setting cold_key_file in {}: required"),
+        (
+            {"cold_url": "s3://b/p", "cold_key_file": "k", "cold_endpoint": "host"},
+            "bad setting cold_endpoint in {}: must begin with",
+        ),
         ({"block_cache_bytes": 5}, "bad setting block_cache_bytes in {}: "),
     ],
 )
