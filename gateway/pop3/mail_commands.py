@@ -94,7 +94,8 @@ async def _send_message(
     except errors.MailraftError:
         maildrop.set_unreadable(number, True)
         raise
-    maildrop.set_unreadable(number, False)
+    if not header_only:  # The header is available even while the body is not.
+        maildrop.set_unreadable(number, False)
     await connection.write(output + encoder.finish())
     return content
 

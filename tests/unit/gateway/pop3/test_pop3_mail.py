@@ -173,8 +173,10 @@ async def test_an_outage_loses_no_mail(pop3_port, store, monkeypatch):
     async with connect_pop3(pop3_port) as client:
         with monkeypatch.context() as patch:
             patch.setattr(AsyncClient, "fetch_body", fail_with(errors.UnavailableError))
-            client.writer.write(b"RETR 1\r\nDELE 1\r\nTOP 2 0\r\n")
+            client.writer.write(b"RETR 1\r\nDELE 1\r\nTOP 2 1\r\n")
             assert [(await client.read()).result for _ in range(3)] == ["-ERR SYS/TEMP"] * 3
+            results = [(await client(each)).result for each in ("TOP 1 0", "DELE 1")]
+            assert results == ["+OK", "-ERR SYS/TEMP"]
         assert [(await client(each)).result for each in ("RETR 2", "DELE 2", "QUIT")] == ["+OK"] * 3
     async with connect_pop3(pop3_port) as client:
         monkeypatch.setattr(AsyncClient, "expunge_messages", fail_with(errors.UnavailableError))
