@@ -147,14 +147,14 @@ sieve-distributions: $(VENV) ## compare the global Sieve scripts of four mail se
 # ---- Longer runs of the randomized tests ---------------------------------------------------------
 
 .PHONY: sim
-sim: $(VENV) ## simulate Raft histories (SEEDS=count, SEED0=first seed, WITNESS=1)
+sim: $(VENV) ## simulate Raft histories (SEEDS=count, SEED0=first seed, WITNESS=1, BUCKET=1)
 	@$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS) \
-		$(if $(WITNESS),--witness)
+		$(if $(WITNESS),--witness) $(if $(BUCKET),--bucket)
 
 .PHONY: disasters
-disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, SEED0, WITNESS=1)
+disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, SEED0, WITNESS=1, BUCKET=1)
 	@$(BIN)/python -m tests.sim.disasters.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS) \
-		$(if $(WITNESS),--witness)
+		$(if $(WITNESS),--witness) $(if $(BUCKET),--bucket)
 
 .PHONY: readers
 readers: $(VENV) ## check random API calls against a model while processes are killed (MINUTES, SEED)
@@ -209,6 +209,10 @@ fuzz-native: $(VENV) build/libcore-sanitized.so ## compare the native core with 
 .PHONY: mutants
 mutants: $(VENV) ## reintroduce each bug of pysyncobj and check that the simulation finds it
 	@$(BIN)/python -m tests.sim.mutation
+
+.PHONY: cold-mutants
+cold-mutants: $(VENV) ## remove each safety rule of cold storage and check that a simulation fails
+	@$(BIN)/python -m tests.sim.cold.mutants
 
 .PHONY: contract-mutants
 contract-mutants: $(VENV) ## break each mail store invariant and check that its test fails

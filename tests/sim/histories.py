@@ -142,14 +142,14 @@ def run_history(
         WitnessOperator(world, from_s=CALM_S, stop_s=plan.fault_time_s) if plan.witnesses else None
     )
     world.run(plan.fault_time_s)
-    _heal(world, clients, plan, operator)
+    end_faults(world, plan, operator)
+    _check_progress(world, clients)
     check_all(world, clients.operations)
     return History(plan, world, clients.operations, operator)
 
 
-def _heal(
-    world: World, clients: SimClients, plan: HistoryPlan, operator: WitnessOperator | None
-) -> None:
+def end_faults(world: World, plan: HistoryPlan, operator: WitnessOperator | None) -> None:
+    """Run until the last fault and the operator's last job have ended, and heal all nodes."""
     last_fault_s = max((fault.at_s + fault.for_s for fault in plan.faults), default=0.0)
     world.run(max(0.0, last_fault_s - world.now) + 0.01)
     world.network = Network()
@@ -159,6 +159,9 @@ def _heal(
         world.resume(number)
     if operator is not None:
         world.run_until(lambda: operator.is_idle, HEAL_TIME_S, "the operator's last job finishes")
+
+
+def _check_progress(world: World, clients: SimClients) -> None:
     clients.stop_s = world.now + HEAL_TIME_S
     for group in world.groups:
         last = clients.begin(group, b"last", b"last-%d" % group)
@@ -174,10 +177,12 @@ def _heal(
             f"group {group} serves a read after the faults",
         )
     clients.stop_s = world.now
-    world.run_until(lambda: _all_equal(world), HEAL_TIME_S, "all replicas reach the same state")
+    world.run_until(
+        lambda: are_replicas_equal(world), HEAL_TIME_S, "all replicas reach the same state"
+    )
 
 
-def _all_equal(world: World) -> bool:
+def are_replicas_equal(world: World) -> bool:
     """Return whether the full replicas have equal states, and the witnesses have empty logs."""
     for group in world.groups:
         states, ends = set(), set()

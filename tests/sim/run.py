@@ -1,19 +1,23 @@
 """Runs many random histories and prints their event counts: `make sim SEEDS=n SEED0=k`.
 
 With WITNESS=1, the groups have witnesses, and an operator loses disks and changes the members.
+With BUCKET=1, the nodes store mail and move it to a faulty bucket.
 """
 
 from __future__ import annotations
 
 import argparse
+import logging
 import sys
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from tests.sim.histories import History, draw_witness_plan, run_history
-from tests.sim.shrink import shrink
+from tests.sim.cold.raft_histories import ColdRaftHistory
+from tests.sim.disasters.history import GuaranteeViolation
+from tests.sim.histories import History, draw_plan, draw_witness_plan, run_history
+from tests.sim.shrink import TRANSCRIPT_LINES, shrink
 from tests.sim.witnesses import WitnessOperator
 
 CHUNK = 5
@@ -56,6 +60,22 @@ def run_chunk(seeds: range, *, witness: bool = False) -> tuple[Counter[str], str
     return counts, ""
 
 
+def run_bucket_chunk(seeds: range, *, witness: bool = False) -> tuple[Counter[str], str]:
+    """Run histories with a bucket, and return their counts and any failure report."""
+    logging.disable(logging.CRITICAL)
+    counts: Counter[str] = Counter()
+    for seed in seeds:
+        history = ColdRaftHistory(draw_witness_plan(seed) if witness else draw_plan(seed))
+        try:
+            counts += history.run()
+        except (Exception, GuaranteeViolation) as error:  # noqa: BLE001 - any error is a failure
+            command = f"make sim SEEDS=1 SEED0={seed} BUCKET=1{' WITNESS=1' if witness else ''}"
+            transcript = history.world.log[-TRANSCRIPT_LINES:]
+            heading = f"seed {seed}: {type(error).__name__}: {error}"
+            return counts, "\n".join([heading, f"to reproduce: {command}", *transcript])
+    return counts, ""
+
+
 def main(argv: list[str]) -> int:
     """Run the histories and print the counts.
 
@@ -66,6 +86,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seed0", type=int, default=0)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--witness", action="store_true")
+    parser.add_argument("--bucket", action="store_true")
     options = parser.parse_args(argv)
     end = options.seed0 + options.seeds
     start_s = time.monotonic()
@@ -73,7 +94,8 @@ def main(argv: list[str]) -> int:
     with ProcessPoolExecutor(options.workers) as pool:
         firsts = range(options.seed0, end, CHUNK)
         chunks = [range(first, min(first + CHUNK, end)) for first in firsts]
-        for chunk_counts, failure in pool.map(partial(run_chunk, witness=options.witness), chunks):
+        run = partial(run_bucket_chunk if options.bucket else run_chunk, witness=options.witness)
+        for chunk_counts, failure in pool.map(run, chunks):
             counts += chunk_counts
             if failure:
                 pool.shutdown(wait=False, cancel_futures=True)

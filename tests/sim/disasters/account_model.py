@@ -129,6 +129,7 @@ class AccountReading:
     contents: AccountModel
     mailboxes: dict[str, int]
     messages: dict[int, int]
+    bodies: dict[int, tuple[int, int]]  # The log index and the ordinal of each message's body.
     # Maps each identifier that a client may cache to its object, which must never change.
     names: dict[tuple[Any, ...], object]
 
@@ -150,6 +151,9 @@ class MessageFactory:
         self._raw[self.count] = raw
         return self.count, raw
 
+    def get_raw(self, number: int) -> bytes:
+        return self._raw[number]
+
     def read_account(
         self, shard: ReadableShard, account: str, *, bodies: bool = True
     ) -> AccountReading | None:
@@ -170,7 +174,7 @@ class MessageFactory:
             raise CorruptAccountError(
                 f"{account} contains a mailbox twice: {sorted(original_names.values())}"
             )
-        messages, numbers = {}, {}
+        messages, numbers, positions = {}, {}, {}
         for each in stored.messages:
             number = self._numbers.get(each.sha256, 0)
             if number in messages:
@@ -184,6 +188,7 @@ class MessageFactory:
                 memberships, each.internal_time_ms, frozenset(each.keywords)
             )
             numbers[number] = each.message
+            positions[number] = each.body.index, each.body.ordinal
             names["message", account, *incarnation, each.message] = number
             names["blob", account, each.body.index, each.body.ordinal] = number
             for membership in each.memberships:
@@ -195,9 +200,8 @@ class MessageFactory:
                 names["UID", account, membership.mailbox, validity, membership.uid] = number
         contents = AccountModel(mailboxes, messages)
         names["state", account, *incarnation, record.modseq] = contents
-        return AccountReading(
-            contents, {mailbox: n for n, mailbox in original_names.items()}, numbers, names
-        )
+        mailbox_numbers = {mailbox: n for n, mailbox in original_names.items()}
+        return AccountReading(contents, mailbox_numbers, numbers, positions, names)
 
     def _compare(self, number: int, read: Callable[[], bytes]) -> None:
         try:

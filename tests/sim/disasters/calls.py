@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
 from typing import Any, NoReturn, cast
+from unittest import mock
 
 import grpc
 from google.protobuf import message_factory
@@ -19,7 +20,7 @@ from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.services.base import Handler, HandlerCall, to_error
 from mailraft.node.services.register import create_services
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
-from mailraft.wire import bodies, feature_levels
+from mailraft.wire import bodies, feature_levels, passwords
 from mailraft.wire.credentials import Insecure
 
 _END: Any = object()
@@ -32,11 +33,16 @@ async def no_op_hook() -> None:
 
 
 class SimulatedClient(AsyncClient):
-    """A client of the simulated cluster, without routing, retries or batching."""
+    """A client of the simulated cluster, without routing, retries or batching.
 
-    def __init__(self, cluster: SimulatedCluster, before: BeforeCallHook = no_op_hook) -> None:
+    By default, whatever the cluster does not complete immediately has timed out.
+    """
+
+    def __init__(
+        self, cluster: SimulatedCluster, before: BeforeCallHook = no_op_hook, wait_s: float = 0.0
+    ) -> None:
         super().__init__("127.0.0.1:1", insecure=True)
-        self._transport = cast("Any", _Transport(cluster, before))
+        self._transport = cast("Any", _Transport(cluster, before, wait_s))
 
 
 class _Transport:
@@ -44,14 +50,17 @@ class _Transport:
     feature_level = feature_levels.LEVEL
     abort_on_close = trace = nullcontext
 
-    def __init__(self, cluster: SimulatedCluster, before: BeforeCallHook) -> None:
+    def __init__(self, cluster: SimulatedCluster, before: BeforeCallHook, wait_s: float) -> None:
         self.dispatcher = self
-        self._shards, self._before = cluster, before
-        self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {
-            method.input_type.full_name: (method, service.handlers[method.name])
-            for service in create_services(
+        self._shards, self._before, self._wait_s = cluster, before, wait_s
+        # No history logs in, and the decoy hash for unknown accounts takes a sixth of its time.
+        with mock.patch.object(passwords, "hash_password", return_value=""):
+            services = create_services(
                 cast("Any", cluster), cast("Any", None), "simulated", asyncio.Event()
             )
+        self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {
+            method.input_type.full_name: (method, service.handlers[method.name])
+            for service in services
             for method in service.descriptor.methods
             if not (method.client_streaming or method.server_streaming)
         }
@@ -59,8 +68,7 @@ class _Transport:
     async def unary(self, _method: object, request: Any, _deadline_s: float) -> Any:
         await self._before()
         method, handle = self._methods[request.DESCRIPTOR.full_name]
-        # The simulation completes all work immediately, so anything still pending has timed out.
-        call = HandlerCall(cast("Any", self._shards), self._shards.now_s())
+        call = HandlerCall(cast("Any", self._shards), self._shards.now_s() + self._wait_s)
         try:
             reply = await handle(request, call)
         except Exception as error:  # noqa: BLE001 - as behind gRPC
@@ -96,7 +104,7 @@ class BackupNodes(BackupNodeClient):
 
 
 class _Stub:
-    """A BackupService stub that calls a simulated node directly."""
+    """A stub of the BackupService and the PackService that calls a simulated node directly."""
 
     def __init__(self, cluster: SimulatedCluster, number: int) -> None:
         self._cluster, self._number = cluster, number
@@ -114,6 +122,21 @@ class _Stub:
 
     async def CreateRestored(self, request: pb.CreateRestoredRequest, timeout: float) -> Any:
         return await self._node().backup.CreateRestored(request, make_context())
+
+    def CheckPacks(self, request: Any, timeout: float) -> AsyncIterator[Any]:
+        return self._node().packs.CheckPacks(request, make_context())
+
+    async def SalvagePacks(self, request: Any, timeout: float) -> Any:
+        return await self._node().packs.SalvagePacks(request, make_context())
+
+    async def RestoreBodies(self, request: Any, timeout: float) -> Any:
+        return await self._node().packs.RestoreBodies(request, make_context())
+
+    async def MoveMessages(self, request: Any, timeout: float) -> Any:
+        return await self._node().packs.MoveMessages(request, make_context())
+
+    async def DropUnknownPacks(self, request: Any, timeout: float) -> Any:
+        return await self._node().packs.DropUnknownPacks(request, make_context())
 
     def _node(self) -> SimulatedNode:
         node = self._cluster.nodes.get(self._number)

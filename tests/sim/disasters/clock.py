@@ -16,10 +16,13 @@ class SimulatedWallClock:
     """A wall clock that advances only when the simulation changes it."""
 
     def __init__(self) -> None:
-        self.now_ms = START_MS
+        self.now_ms = self.latest_ms = START_MS  # The clock has never shown a later time.
+        self.elapsed_ms = 0  # This never decreases, like a monotonic clock.
 
     def advance_ms(self, for_ms: int) -> None:
         self.now_ms += for_ms
+        self.latest_ms = max(self.latest_ms, self.now_ms)
+        self.elapsed_ms += max(0, for_ms)
 
     def _time_ns(self) -> int:
         return self.now_ms * 1_000_000

@@ -11,10 +11,12 @@ from a snapshot. A witness follows the rules in witnesses.py.
 
 from __future__ import annotations
 
+import copy
 import shutil
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
+from typing import Self
 
 from tests.sim.disasters.clock import SimulatedWallClock
 from tests.sim.disasters.nodes import GROUP, FakeClusterView, SimulatedNode
@@ -52,6 +54,7 @@ class SimulatedCluster:
 
     node_name = "n1"
     meta = None
+    node_class = SimulatedNode
 
     def __init__(
         self,
@@ -120,6 +123,12 @@ class SimulatedCluster:
         self._append(EntryKind.NOOP)
         self.replicate_to_all()
         return True
+
+    def transfer_leadership(self, target: SimulatedNode) -> None:
+        """Bring a full voter up to date, and let it lead in a new term."""
+        self.replicate_to(target)
+        self._start_term(target, [each for each in self.members() if self._is_participating(each)])
+        self._append(EntryKind.NOOP)
 
     def _start_term(self, leader: SimulatedNode, participants: list[SimulatedNode]) -> None:
         self.leader = leader
@@ -196,6 +205,17 @@ class SimulatedCluster:
             if each is self.leader:
                 self.leader = None
 
+    def split_off(self, nodes: list[SimulatedNode]) -> Self:
+        """Cut off a majority that includes the leader, and return it as a cluster of its own."""
+        other = copy.copy(self)
+        other.nodes = {each.number: self.nodes.pop(each.number) for each in nodes}
+        other.unreachable, other._witness_logs = set(), WitnessLogs(other)
+        other._on_proposed = other._on_applied = lambda *_: None
+        for each in nodes:
+            each.cluster = other
+        self.leader = None
+        return other
+
     def erase(self, node: SimulatedNode) -> None:
         """Restart a node with an empty data directory."""
         node.crash()
@@ -256,7 +276,7 @@ class SimulatedCluster:
 
     def _add(self, number: int) -> None:
         self._last_number = number
-        node = self.nodes[number] = SimulatedNode(
+        node = self.nodes[number] = self.node_class(
             self, number, self._directory / f"{self.id}-n{number}"
         )
         node.start()
@@ -275,6 +295,9 @@ class SimulatedCluster:
         """Process the pending proposals and read requests of a node's replica."""
         replica = node.replica
         while (entry := replica.next_entry()) is not None:
+            if node is not self.leader:  # It has been deposed, but does not know that yet.
+                replica.on_rejected(entry.token)
+                continue
             index, term = self._append(entry.kind, entry.payload, entry.bodies, entry.token)
             assert index, term
         while (token := replica.next_read()) is not None:

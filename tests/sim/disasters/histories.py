@@ -6,8 +6,11 @@ import asyncio
 import traceback
 from dataclasses import dataclass
 from random import Random
+from typing import Any
 
-from tests.sim.disasters import steps, witness_steps
+from tests.sim.cold.storage import use_small_commands
+from tests.sim.disasters import cold_checks, cold_steps, steps, witness_steps
+from tests.sim.disasters.cold_history import ColdHistory
 from tests.sim.disasters.history import (
     DisasterHistory,
     GuaranteeViolation,
@@ -22,6 +25,7 @@ from tests.sim.disasters.product import without_pauses
 CLIENT_STEPS = (1, 5)
 EVENTS = (4, 8)
 ALL_STEPS = {**steps.STEPS, **witness_steps.EVENTS}
+BUCKET_STEPS: dict[str, Any] = {**ALL_STEPS, **cold_steps.STEPS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +41,7 @@ class HistoryPlan:
     seed: int
     steps: tuple[PlannedStep, ...]
     witness: bool = False  # The shard starts on two full nodes and a witness.
+    bucket: bool = False  # Old bodies move to a faulty bucket.
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +54,7 @@ class HistoryOutcome:
     fault: GuaranteeViolation | None
 
 
-def draw_plan(seed: int, *only: str, witness: bool = False) -> HistoryPlan:
+def draw_plan(seed: int, *only: str, witness: bool = False, bucket: bool = False) -> HistoryPlan:
     """Generate a plan that repeats a few kinds of events in random order, so that they interact.
 
     If `only` is given, the plan uses those kinds of events and starts with the first of them.
@@ -58,6 +63,8 @@ def draw_plan(seed: int, *only: str, witness: bool = False) -> HistoryPlan:
     kinds = list(only) or rng.sample(sorted(steps.EVENTS), rng.choice((2, 3, 3, 4)))
     if witness and not only:
         kinds += rng.sample(sorted(witness_steps.EVENTS), rng.choice((2, 3)))
+    if bucket and not only:
+        kinds = kinds[1:] + rng.sample(sorted(cold_steps.EVENTS), rng.choice((2, 3)))
     if not only and rng.random() < 0.3:
         kinds.append("lost majority")  # most failures start with a lost majority
     # Most histories start with a backup, because restores need one and it exposes more failures.
@@ -65,18 +72,21 @@ def draw_plan(seed: int, *only: str, witness: bool = False) -> HistoryPlan:
     step_names: list[str] = []
     for _ in range(rng.randint(*EVENTS)):
         step_names += rng.choices(steps.CLIENT_NAMES, k=rng.randint(*CLIENT_STEPS))
+        if bucket:
+            step_names.append(cold_steps.WORK)
         step_names.append(first or rng.choice(kinds))
         first = ""
         if rng.random() < 0.5:
             step_names.append(rng.choice((*steps.RECOVERY_STEPS, "backup")))
     planned = tuple(PlannedStep(name, rng.getrandbits(32)) for name in step_names)
-    return HistoryPlan(seed, planned, witness)
+    return HistoryPlan(seed, planned, witness, bucket)
 
 
 def run(plan: HistoryPlan) -> HistoryOutcome:
     """Run a plan. A violated guarantee is returned in the outcome and is never raised."""
-    with use_memory_stores() as directory, without_pauses():
-        history = DisasterHistory(directory, plan.seed, witness=plan.witness)
+    with use_memory_stores() as directory, without_pauses(), use_small_commands():
+        history_class = ColdHistory if plan.bucket else DisasterHistory
+        history = history_class(directory, plan.seed, witness=plan.witness)
         with history.clock.patch_system_time():
             fault = None
             try:
@@ -92,11 +102,12 @@ def run(plan: HistoryPlan) -> HistoryOutcome:
 
 async def _run(history: DisasterHistory, plan: HistoryPlan) -> None:
     await history.begin()
+    known = BUCKET_STEPS if plan.bucket else ALL_STEPS
     for step in plan.steps:
         rng = Random(step.draw)
         history.cluster.rng = rng
         try:
-            await steps.run_step(history, step.name, rng, ALL_STEPS)
+            await steps.run_step(history, step.name, rng, known)
         except ShardDestroyedError:
             history.counts.destroyed = True
             history.check_backups()
@@ -106,8 +117,12 @@ async def _run(history: DisasterHistory, plan: HistoryPlan) -> None:
             await history.poll()
     rng = Random(plan.seed)
     history.log("the final checks begin")
+    if isinstance(history, ColdHistory):
+        await cold_checks.end_faults(history, rng)
     await steps.heal_all(history, rng)
     await history.end()
+    if isinstance(history, ColdHistory):
+        await cold_checks.check_cold_storage(history, rng)
     await history.check_final_state()
     if plan.witness:
         witness_steps.check_disks_are_reclaimed(history)

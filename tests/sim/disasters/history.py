@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -60,6 +61,9 @@ class ViolationKind(enum.StrEnum):
     DETECTED_BAD_BACKUP = "a backup restores the wrong state, and verify reports it"
     FALSE_ALARM = "verify reports a problem in a correct backup"
     NOT_RECLAIMED = "a node keeps data that no replica needs"
+    UNREADABLE = "a node cannot read a body that it should be able to read"
+    UNSAFE_DELETION = "a pack was deleted before its grace period ended, or despite a fence"
+    NOT_CONVERGED = "the bucket does not come to hold exactly the old mail that still exists"
     UNEXPECTED_ERROR = "an operation that must succeed raised an error"
 
 
@@ -110,6 +114,7 @@ class HistoryCounts:
     witness_recoveries: int = 0  # forced recoveries that used the entries of a witness
     destroyed: bool = False  # the history ended because no full replica remained
     events: Counter[str] = field(default_factory=Counter)
+    cold: Counter[str] = field(default_factory=Counter)  # the faults and work of cold storage
 
 
 class DisasterHistory:
@@ -228,12 +233,17 @@ class DisasterHistory:
 
     # ---- operator actions ------------------------------------------------------------------------
 
+    def create_cluster(self, name: str, rng: Random, **options: Any) -> SimulatedCluster:
+        return SimulatedCluster(name, self.directory, self.clock, rng, **options)
+
+    def tolerate_bucket_faults(self) -> AbstractContextManager[None]:
+        """Return a context that ends a backup quietly if a fault of the bucket prevents it."""
+        return nullcontext()
+
     async def begin(self) -> None:
         """Start the cluster and create the accounts."""
-        self.cluster = SimulatedCluster(
+        self.cluster = self.create_cluster(
             "cluster-a",
-            self.directory,
-            self.clock,
             Random(self._seed),
             witness=self.uses_witness,
             proposed=self._proposed,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mailraft.internal.v1 import recovery_service_pb2
 from mailraft.node.admin.backup import BackupService
+from mailraft.node.admin.packs import PackService
 from mailraft.node.common.interfaces import (
     ApplyWrite,
     Configuration,
@@ -46,6 +47,8 @@ SILENT_S = 3600.0  # the reported time since the last leader contact if there is
 class SimulatedNode:
     """A simulated node. It serves once started, and its data directory survives crashes."""
 
+    packs: PackService  # Only a node with a bucket has this service.
+
     def __init__(self, cluster: SimulatedCluster, number: int, directory: Path) -> None:
         self.cluster, self.number, self.directory = cluster, number, directory
         self.up = False
@@ -79,9 +82,12 @@ class SimulatedNode:
         self.recovery = RecoveryService(
             view, runtime, self.hosting, self.copies, "simulated", self._read_witness_log
         )
-        self.backup = BackupService(cast("Any", self.cluster), runtime, lambda: 0.0)
+        self._create_backup_services(runtime)
         self.commit = self.applied
         self.up = True
+
+    def _create_backup_services(self, runtime: Any) -> None:
+        self.backup = BackupService(cast("Any", self.cluster), runtime, lambda: 0.0)
 
     def crash(self) -> None:
         """Simulate a power loss, which discards all unflushed writes."""

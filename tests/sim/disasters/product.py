@@ -17,7 +17,9 @@ from tests.sim.disasters.nodes import GROUP, SimulatedNode
 from mailraft.cluster.backup import create, node_client
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
+from mailraft.cluster.backup.restoring.packs import PackRepairResult, repair_packs
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
     AccountAbsentAtTimeError,
@@ -39,8 +41,13 @@ __all__ = ["GROUP", "AccountAbsentAtTimeError", "BackupManifest", "NotArchivedEr
 
 @contextmanager
 def without_pauses() -> Iterator[None]:
-    """Remove the pauses between retries while the block runs."""
+    """Remove the pauses between retries, and the network of PackClient, while the block runs."""
     with ExitStack() as patches:
+        # Retries until a real deadline would make a history depend on the speed of the machine.
+        patches.enter_context(mock.patch.object(node_client, "RETRY_S_MAX", -1.0))
+        patches.enter_context(
+            mock.patch.object(PackClient, "_get_stub", lambda self, n: self._nodes._get_stub(n))
+        )
         for module in (create, node_client):
             patches.enter_context(mock.patch.object(module, "RETRY_DELAY_S", 0.0))
         yield
@@ -100,6 +107,7 @@ class Backups:
     def __init__(self, directory: Path, scratch: Path) -> None:
         self.store, self._scratch = DirectoryStore(directory, create=True), scratch
         scratch.mkdir()
+        self.cold_pack_bytes = 0  # If this is set, a cluster restore moves formerly cold bodies.
 
     async def create(self, cluster: SimulatedCluster, *, full: bool = False) -> BackupManifest:
         return await create.create(BackupNodes(cluster), self.store, full=full)
@@ -178,8 +186,22 @@ class Backups:
     ) -> ClusterRestoreResult:
         """Run `mailraft restore cluster`."""
         return await restore_cluster(
-            self.store, cluster.id, _target(into, before), scratch_directory=self._scratch
+            self.store,
+            cluster.id,
+            _target(into, before),
+            scratch_directory=self._scratch,
+            cold_pack_bytes=self.cold_pack_bytes,
         )
+
+    async def repair_packs(self, cluster: SimulatedCluster, *, use_store: bool) -> PackRepairResult:
+        """Run `mailraft restore packs --read`."""
+        client, store = PackClient(BackupNodes(cluster)), self.store if use_store else None
+        return await repair_packs(client, GROUP, store, cluster.id, read=True)
+
+
+async def drop_unknown_packs(cluster: SimulatedCluster) -> int:
+    """Run `mailraft unsafe drop-packs`."""
+    return await PackClient(BackupNodes(cluster)).drop_unknown(GROUP, dry_run=False)
 
 
 def _target(cluster: SimulatedCluster, before: BeforeCallHook) -> RestoreTarget:

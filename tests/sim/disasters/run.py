@@ -1,4 +1,4 @@
-"""Run and report many disaster histories: `make disasters SEEDS=n SEED0=k WITNESS=1`."""
+"""Run and report many disaster histories: `make disasters SEEDS=n SEED0=k WITNESS=1 BUCKET=1`."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
 
-from tests.sim.disasters import steps, witness_steps
+from tests.sim.disasters import cold_steps, steps, witness_steps
 from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
 from tests.sim.disasters.history import ViolationKind
 from tests.sim.disasters.shrink import shrink
 from tests.support import native_comparison
 
 CHUNK = 10
-EVENTS = (*steps.EVENTS, *witness_steps.EVENTS)
+EVENTS = (*steps.EVENTS, *witness_steps.EVENTS, *cold_steps.EVENTS)
 
 
 @dataclass(slots=True)
@@ -34,6 +34,7 @@ class RunTotals:
     witness_recoveries: int = 0
     destroyed: int = 0
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter)
+    cold: Counter[str] = field(default_factory=Counter)
     # the failing seeds for each kind of violation
     faults: dict[ViolationKind, list[int]] = field(default_factory=dict)
 
@@ -44,17 +45,20 @@ class RunTotals:
         self.allowed_losses += counts.allowed_losses
         self.witness_recoveries += counts.witness_recoveries
         self.destroyed += counts.destroyed
+        self.cold.update(counts.cold)
         self.pairs.update(combinations([name for name in EVENTS if counts.events[name]], 2))
         if fault is not None:
             self.missing += fault.missing
             self.faults.setdefault(fault.kind, []).append(outcome.plan.seed)
 
 
-def run_seeds(seeds: Iterable[int], *, witness: bool = False) -> list[HistoryOutcome]:
+def run_seeds(
+    seeds: Iterable[int], *, witness: bool = False, bucket: bool = False
+) -> list[HistoryOutcome]:
     """Run the history of each seed with logging disabled, and return the outcomes."""
     logging.disable(logging.CRITICAL)
     with native_comparison.compare_with_python():
-        return [run(draw_plan(seed, witness=witness)) for seed in seeds]
+        return [run(draw_plan(seed, witness=witness, bucket=bucket)) for seed in seeds]
 
 
 def format_failure(outcome: HistoryOutcome) -> str:
@@ -63,7 +67,8 @@ def format_failure(outcome: HistoryOutcome) -> str:
         [
             f"seed {outcome.plan.seed}: {outcome.fault}",
             f"to reproduce: make disasters SEEDS=1 SEED0={outcome.plan.seed}"
-            + (" WITNESS=1" if outcome.plan.witness else ""),
+            + (" WITNESS=1" if outcome.plan.witness else "")
+            + (" BUCKET=1" if outcome.plan.bucket else ""),
             *(f"  {line}" for line in outcome.story),
         ]
     )
@@ -85,13 +90,15 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--seed0", type=int, default=0)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--witness", action="store_true", help="use two nodes and a witness")
+    parser.add_argument("--bucket", action="store_true", help="move bodies to a faulty bucket")
     options = parser.parse_args(argv)
     start_s, totals = time.monotonic(), RunTotals()
     end = options.seed0 + options.seeds
     first: dict[ViolationKind, HistoryOutcome] = {}
     with ProcessPoolExecutor(options.workers) as pool:
         chunks = [range(at, min(at + CHUNK, end)) for at in range(options.seed0, end, CHUNK)]
-        for chunk_outcomes in pool.map(partial(run_seeds, witness=options.witness), chunks):
+        run_chunk = partial(run_seeds, witness=options.witness, bucket=options.bucket)
+        for chunk_outcomes in pool.map(run_chunk, chunks):
             for outcome in chunk_outcomes:
                 totals.add(outcome)
                 if outcome.fault is not None:
@@ -99,13 +106,17 @@ def main(argv: list[str]) -> int:
         for failed in pool.map(shrink, first.values()):
             print(format_failure(failed), end="\n\n")
     print("number of histories that contained each pair of events:")
-    names = EVENTS if options.witness else tuple(steps.EVENTS)
+    names = [*steps.EVENTS]
+    names += witness_steps.EVENTS if options.witness else ()
+    names += cold_steps.EVENTS if options.bucket else ()
     print("\n".join(format_pair_table(totals.pairs, names)))
     if options.witness:
         print(
             f"{totals.witness_recoveries:,} forced recoveries used the log of the witness; "
             f"{totals.destroyed:,} histories lost both full replicas and ended with their backups"
         )
+    for name, count in sorted(totals.cold.items()):
+        print(f"{count:9,} {name}")
     for kind, seeds in totals.faults.items():
         print(f"{len(seeds)} times {kind}: seeds {', '.join(map(str, seeds[:10]))}")
     print(

@@ -20,7 +20,6 @@ from tests.sim.disasters.account_model import (
     LiveShard,
     MessageModel,
 )
-from tests.sim.disasters.cluster import SimulatedCluster
 from tests.sim.disasters.history import (
     ACCOUNTS,
     DisasterHistory,
@@ -260,6 +259,16 @@ async def refill(history: DisasterHistory, rng: Random) -> bool:
     return bool(waiting)
 
 
+async def is_intact(history: DisasterHistory) -> bool:
+    """Return whether the shard serves, and has three running voters that need no repair."""
+    members = history.cluster.members()
+    for each in members:
+        if each.up:
+            await each.run_repairs()
+    intact = [each for each in members if each.is_voting and not has_quarantined_copy(each)]
+    return history.cluster.serves and len(intact) == len(members) == 3
+
+
 async def _choose_node_to_damage(history: DisasterHistory, rng: Random) -> SimulatedNode | None:
     """Choose a node to damage, or None unless all members are healthy with empty quarantines."""
     members = history.cluster.members()
@@ -339,7 +348,11 @@ async def backup(history: DisasterHistory, _rng: Random, *, full: bool = False) 
     """Take a backup, which reuses the bodies of the previous one unless `full` is set."""
     if not history.cluster.serves:
         return False
-    manifest = await history.backups.create(history.cluster, full=full)
+    manifest = None
+    with history.tolerate_bucket_faults():
+        manifest = await history.backups.create(history.cluster, full=full)
+    if manifest is None:
+        return False
     history.record_backup(manifest)
     based_on = (
         f", based on {history.format_backup_name(manifest.parent)}" if manifest.parent else ""
@@ -357,11 +370,14 @@ async def archive(history: DisasterHistory, _rng: Random) -> bool:
     """Start or restart `backup stream`."""
     if not history.cluster.serves:
         return False
-    history.stream = history.backups.stream(
+    history.stream = None
+    stream = history.backups.stream(
         history.cluster, history.streamed.append, history.on_stream_backup
     )
     history.log("`backup stream` is started")
-    await history.stream.begin()
+    with history.tolerate_bucket_faults():
+        await stream.begin()
+        history.stream = stream
     await history.poll()
     return True
 
@@ -468,9 +484,7 @@ async def restore_all(history: DisasterHistory, rng: Random) -> bool:
         return False
     backed_up = history.compare_backup(None)
     history.others += 1
-    new = SimulatedCluster(
-        f"cluster-b{history.others}", history.directory, history.clock, rng, size=1
-    )
+    new = history.create_cluster(f"cluster-b{history.others}", rng, size=1)
     fail_at_call = rng.choice((0, rng.randrange(1, 40)))
     history.log("restore cluster into a new cluster")
     ended = await history.restore_all(new, fail_at_call)

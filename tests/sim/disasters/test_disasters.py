@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 
 import pytest
 from tests.sim.disasters.histories import draw_plan, run
@@ -21,6 +22,7 @@ MUTANT_SEEDS = 40
 PRINT_HISTORY_SCRIPT = """
 from tests.sim.disasters.histories import draw_plan, run
 print(*run(draw_plan(7)).story, sep="\\n")
+print(*run(draw_plan(7, bucket=True)).story, sep="\\n")
 """
 
 
@@ -36,6 +38,20 @@ def test_acknowledged_mail_is_accounted_for(witness: bool) -> None:
         outcome = run(draw_plan(seed, witness=witness))
         if outcome.fault is not None:
             pytest.fail(format_failure(shrink(outcome)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("witness", [False, True], ids=["three nodes", "witness"])
+def test_cold_mail_survives_a_faulty_bucket(witness: bool) -> None:
+    """Cold mail stays readable, and the bucket ends up with nothing but the mail that exists."""
+    counts: Counter[str] = Counter()
+    for seed in range(SEEDS // 5):
+        outcome = run(draw_plan(seed, witness=witness, bucket=True))
+        if outcome.fault is not None:
+            pytest.fail(format_failure(shrink(outcome)))
+        counts.update(outcome.counts.cold)
+    for name in ("bodies moved", "bodies repacked", "deletions of packs", "time-outs"):
+        assert counts[name], name
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ async def promote(history: DisasterHistory, _rng: Random) -> bool:
     """Replace the witness with a full replica on the same node."""
     cluster = history.cluster
     witnesses = [each for each in cluster.members() if each.up and each.is_witness]
-    if not witnesses or cluster.unreachable or not await _is_intact(history):
+    if not witnesses or cluster.unreachable or not await steps.is_intact(history):
         return False
     cluster.promote(witnesses[0])
     history.log(f"n{witnesses[0].number} is promoted")
@@ -79,7 +79,7 @@ async def lose_node_during_repair(history: DisasterHistory, rng: Random) -> bool
     """
     cluster = history.cluster
     await steps.heal_all(history, rng)
-    if not await _is_intact(history):
+    if not await steps.is_intact(history):
         return False
     follower = rng.choice([e for e in cluster.list_full_members() if e is not cluster.leader])
     await rng.choice((steps.corrupt_store, steps.corrupt_replica, _erase))(history, rng, follower)
@@ -105,19 +105,9 @@ async def _run_clients(history: DisasterHistory, rng: Random) -> None:
         await history.poll()
 
 
-async def _is_intact(history: DisasterHistory) -> bool:
-    """Return whether the shard serves, and has three running voters that need no repair."""
-    members = history.cluster.members()
-    for each in members:
-        if each.up:
-            await each.run_repairs()
-    intact = [each for each in members if each.is_voting and not has_quarantined_copy(each)]
-    return history.cluster.serves and len(intact) == len(members) == 3
-
-
 async def _choose_node_to_lose(history: DisasterHistory, rng: Random) -> SimulatedNode | None:
     """Choose the only node that fails permanently, or return None if another one has failed."""
-    if not await _is_intact(history):
+    if not await steps.is_intact(history):
         return None
     if rng.random() < 0.6:
         await start_outage(history, rng)
