@@ -36,8 +36,8 @@ from mailraft.wire.object_storage import BucketUnavailableError
 
 pytestmark = pytest.mark.slow
 
-OLD, RECENT = make_messages(200, 1_000), make_messages(3, 100, seed=1)
-PACK_BYTES = 64 * 1024
+OLD, RECENT = make_messages(100, 1_000), make_messages(3, 100, seed=1)
+PACK_BYTES = 32 * 1024
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ async def test_cold_and_local_bodies_are_merged_in_order(
 ) -> None:
     """Bodies may alternate, be both cold and local, and be parts of one large message."""
     monkeypatch.setattr(backup_source, "BATCH_BODIES", 3)
-    messages = OLD[:10] + make_messages(1, 1_200_000)
+    messages = OLD[:10] + make_messages(1, 600_000)
     await cluster.mail.create_account("alice")
     await store_messages(cluster.mail, messages)
     positions = list(cluster.list_local_bodies())
@@ -194,7 +194,7 @@ async def test_a_cluster_restore_moves_cold_bodies_pack_by_pack(
 ) -> None:
     """The restore stops when it cannot move, resumes, and leaves only recent mail local."""
     monkeypatch.setattr("mailraft.node.cold.readiness.FAILURE_S", 0.0)
-    old = OLD + make_messages(1, 1_200_000)
+    old = OLD + make_messages(1, 600_000)
     await store_cold_messages(cluster, old)
     await store_messages(cluster.mail, RECENT)
     await create(nodes, store)

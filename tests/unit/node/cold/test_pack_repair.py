@@ -143,7 +143,7 @@ async def test_lost_packs_are_restored_from_backups_and_the_log(
     cluster: ColdCluster, nodes: BackupNodeClient, store: DirectoryStore
 ) -> None:
     """Every body returns to its position, including the parts of a large message."""
-    messages = MESSAGES + make_messages(1, 1_200_000)
+    messages = MESSAGES + make_messages(1, 600_000)
     await cluster.mail.create_account("alice")
     await store_messages(cluster.mail, messages[:20])
     archiver = LogArchiver(nodes, store, partial(create, nodes, store), segment_s=0.0)
