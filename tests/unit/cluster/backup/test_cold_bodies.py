@@ -18,6 +18,7 @@ from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.account import read_account
+from mailraft.cluster.backup.restoring.account_writer import APPEND_MESSAGES_MAX
 from mailraft.cluster.backup.restoring.cold_messages import ColdMoveError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
@@ -211,7 +212,7 @@ async def test_a_cluster_restore_moves_cold_bodies_pack_by_pack(
             patch.setattr(node_client, "RETRY_S_MAX", 0.0)
             with pytest.raises(ColdMoveError, match="the bucket is down"):
                 await restore()
-        assert len(new.list_local_bodies()) < len(OLD)
+        assert len(new.list_local_bodies()) == APPEND_MESSAGES_MAX < len(old)
         new.before_request = lambda _: None
         result = await restore()
         assert (result.messages, result.damaged) == (len(old + RECENT), [])
