@@ -61,10 +61,11 @@ class PackReader:
         self._failures.pop(pack_id, None)
         try:
             data = (await run(opened.bucket.get, record.name)).data
-            found: list[pack.PackBody] = await run(_extract, opened, record.name, data, locations)
         except ObjectMissingError:
             self._postpone(session, pack_id, f"the pack {record.name} is missing from the bucket")
             return []
+        try:
+            found: list[pack.PackBody] = await run(_extract, opened, record.name, data, locations)
         except UnknownKeyError as error:
             self._postpone(session, pack_id, f"the pack {record.name} cannot be read: {error}")
             return []

@@ -34,14 +34,21 @@ class Recall:
             self._after = b""
             return False
         packs = list(islice(rows.scan_packs(session.view, self._after), SCAN_PACKS_MAX))
-        for pack_id, record in packs:
-            if record.live_bodies and not self._reader.is_postponed(pack_id, now_ms):
-                await _check_space(session, record.live_bytes)
-                await recall_bodies(session, await self._reader.read(session, pack_id))
-                self._after = pack_id
-                return True
-        self._after = packs[-1][0] if len(packs) == SCAN_PACKS_MAX else b""
-        return bool(self._after)
+        due = [
+            (pack_id, record)
+            for pack_id, record in packs
+            if record.live_bodies and not self._reader.is_postponed(pack_id, now_ms)
+        ]
+        next_page = packs[-1][0] if len(packs) == SCAN_PACKS_MAX else b""
+        if not due:
+            self._after = next_page
+            return bool(next_page)
+        pack_id, record = due[0]
+        await _check_space(session, record.live_bytes)
+        # The cursor advances first, so that an object that the bucket refuses blocks no other.
+        self._after = pack_id if len(due) > 1 else next_page
+        await recall_bodies(session, await self._reader.read(session, pack_id))
+        return True
 
 
 async def recall_bodies(session: LeaderSession, bodies: Sequence[PackBody]) -> int:

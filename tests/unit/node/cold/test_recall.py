@@ -14,6 +14,7 @@ from mailraft.node.cold.session import LeaderSession
 from mailraft.node.mailstore import rules
 from mailraft.wire import errors
 from mailraft.wire.encryption import SEGMENT_BYTES, EncryptionKey, KeyRing, read_key_id
+from mailraft.wire.object_storage import BucketDeniedError
 from three_nodes import wait_until
 
 
@@ -124,6 +125,25 @@ async def test_a_recall_saves_what_it_can_from_a_faulty_bucket(cluster: ColdClus
     await cluster.recall_all()
     assert not cluster.shard.problem
     assert await cluster.list_mail() == before
+
+
+async def test_an_object_that_the_bucket_refuses_blocks_no_other(cluster: ColdCluster) -> None:
+    """A lifecycle rule may have archived one pack. Its error stays visible."""
+    await cluster.add_mail(3, size_bytes=5_000)
+    cluster.policy.cold_pack_bytes = 5_000
+    await cluster.move_all()
+    archived = cluster.list_packs()[0].name
+
+    def refuse(request: str) -> None:
+        if archived in request:
+            raise BucketDeniedError("InvalidObjectState")
+
+    cluster.before_request = refuse
+    cluster.policy.cold_after_ms, cluster.policy.cold_recall = 0, True
+    for _ in range(3):
+        await cluster.settle()
+        assert "InvalidObjectState" in cluster.shard.problem
+    assert cluster.state.bodies == 1
 
 
 async def test_deleted_mail_leaves_the_bucket(cluster: ColdCluster) -> None:
