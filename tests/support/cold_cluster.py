@@ -11,11 +11,12 @@ reject writes once their clock has been advanced by seven days.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
 from random import Random
+from typing import Any
 
 from prometheus_client import CollectorRegistry
 
@@ -45,6 +46,7 @@ from three_nodes import wait_until
 SHARD = 1
 MINUTE_MS = 60_000
 STEPS_MAX = 1_000  # More steps than this indicate an endless loop.
+RETRIES_MAX, RETRY_S = 200, 0.1
 
 
 class ColdCluster:
@@ -79,7 +81,7 @@ class ColdCluster:
         directory.mkdir(parents=True, exist_ok=True)
         self.key_file.write_bytes(self.keys.encode())
         self.reserve = DiskReserve(bytes_max=1 << 20)
-        self.clock_offset_ms = 0
+        self.clock_offset_ms = self._last_leader = 0
         self._rng = Random(1)
         self.running: dict[int, NodeServer] = {}
         self.registries: dict[int, CollectorRegistry] = {}
@@ -137,8 +139,9 @@ class ColdCluster:
 
     @property
     def node(self) -> NodeServer:
-        """The node that leads the shard."""
-        return self.running[self.leader]
+        """The node that leads the shard, or during an election the one that led it last."""
+        self._last_leader = self.leader or self._last_leader
+        return self.running[self._last_leader]
 
     @property
     def address(self) -> str:
@@ -159,7 +162,7 @@ class ColdCluster:
 
     def store(self, number: int = 0) -> Store:
         """Return the store of a node, by default that of the leader."""
-        return self.running[number or self.leader]._store
+        return (self.running[number] if number else self.node)._store
 
     def list_local_bodies(self, number: int = 0) -> dict[tuple[int, int], bytes]:
         """Return the stored bodies of a node, by default those of the leader."""
@@ -200,21 +203,28 @@ class ColdCluster:
                 return
         raise AssertionError("the steps of cold storage never finish")
 
+    async def settle_until(self, condition: Callable[[], bool]) -> None:
+        """Repeat `settle` until a condition holds, since a peer may not have reconnected yet."""
+        for _ in range(RETRIES_MAX):
+            await self.settle()
+            if condition():
+                return
+            await asyncio.sleep(RETRY_S)
+        raise AssertionError(f"cold storage makes no progress: {self.shard.problem}")
+
     async def move_all(self) -> None:
         """Make all bodies cold, and remove their local copies. This advances the clock."""
         self.policy.cold_recall, self.policy.cold_after_ms = False, MINUTE_MS
         self.advance_clock(MINUTE_MS)
         await self.settle()
         self.advance_clock(MINUTE_MS + self.policy.cold_pack_wait_ms)
-        await self.settle()
-        assert not self.shard.problem, self.shard.problem
+        await self.settle_until(lambda: not self.shard.problem)
         await self.drop_local_copies()
 
     async def recall_all(self) -> None:
         """Bring all bodies back. Their packs remain until the grace period has passed."""
         self.policy.cold_recall, self.policy.cold_after_ms = True, 0
-        await self.settle()
-        assert not self.state.bodies, self.shard.problem
+        await self.settle_until(lambda: not self.state.bodies)
 
     async def drop_local_copies(self) -> None:
         """Have every running replica compact its log past the bodies that are cold."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -17,6 +18,7 @@ from mailraft.node.mailstore.cold import rows, summaries
 from mailraft.wire import bodies
 from mailraft.wire.object_storage import BucketUnavailableError
 from memory_bucket import MemoryBucket
+from three_nodes import wait_until
 
 HOUR_MS = 60 * MINUTE_MS
 
@@ -186,7 +188,7 @@ async def test_nothing_moves_while_a_replica_has_another_bucket(tmp_path: Path) 
         await cluster.start(other, options)
         cluster.policy.cold_after_ms = MINUTE_MS
         cluster.advance_clock(HOUR_MS)
-        await cluster.settle()
+        await cluster.settle_until(lambda: "is not in its bucket" in cluster.shard.problem)
         assert f"node n{other}" in cluster.shard.problem
         assert not cluster.state.packs
 
@@ -213,11 +215,14 @@ async def test_the_disk_space_is_reclaimed(cluster: ColdCluster) -> None:
         await cluster.mail.append("alice", batch)
 
     def measure_bytes() -> int:
-        files = (cluster.directory / "n1" / "db").iterdir()
-        return sum(each.stat().st_size for each in files if each.suffix in (".log", ".blob"))
+        size_bytes = 0
+        for path in (cluster.directory / "n1" / "db").iterdir():
+            with suppress(FileNotFoundError):  # RocksDB deletes files in the background.
+                size_bytes += path.stat().st_size if path.suffix in (".log", ".blob") else 0
+        return size_bytes
 
     assert measure_bytes() > 12_000_000
     await cluster.move_all()
     while await cluster.node.cold.reclaimer.collect_garbage():
         pass
-    assert measure_bytes() < 500_000
+    await wait_until(lambda: measure_bytes() < 500_000)

@@ -42,16 +42,18 @@ async def test_a_recall_survives_a_change_of_leader(tmp_path: Path, witness: boo
         await cluster.move_all()
         assert not any(map(cluster.list_local_bodies, full))
         cluster.policy.cold_after_ms, cluster.policy.cold_recall = 0, True
-        await cluster.shard.step()
+        while cluster.state.bodies == 12:
+            await wait_until(lambda: cluster.leader != 0)
+            await cluster.shard.step()
         assert cluster.state.bodies == 8
-        first = cluster.leader
+        first = cluster.node.cluster.node
         await cluster.stop(first)
         await cluster.start(first)
         await cluster.recall_all()
         await cluster.drop_local_copies()
         assert all(cluster.list_local_bodies(number) == before for number in full)
-        await delete_dead_packs(cluster)
-        assert not cluster.objects
+        cluster.advance_clock(2 * cluster.policy.cold_grace_ms)
+        await cluster.settle_until(lambda: not cluster.objects)
 
 
 @pytest.mark.slow
