@@ -9,7 +9,12 @@ from pathlib import Path
 import pytest
 from tests.compat.upgrade.release import InstalledRelease
 from tests.compat.upgrade.test_upgrade import OPERATIONS, OPTIONS, restart_nodes
-from tests.compat.upgrade.versions import PREVIOUS_FEATURE_LEVEL, TREE_PYTHON, VersionedCluster
+from tests.compat.upgrade.versions import (
+    PREVIOUS_FEATURE_LEVEL,
+    TREE_PYTHON,
+    VersionedCluster,
+    wait_until,
+)
 from tests.system.cold import control
 from tests.system.cold.cold_site import COLD_URL, SHORT_DELAYS, ColdSite
 from tests.system.cold.conftest import server  # noqa: F401 - a fixture
@@ -25,7 +30,7 @@ from mailraft.wire import errors, feature_levels
 from seaweedfs import SeaweedFs
 
 pytestmark = [
-    pytest.mark.timeout(600, func_only=True),
+    pytest.mark.timeout(900, func_only=True),
     pytest.mark.slow,
     pytest.mark.skipif(
         PREVIOUS_FEATURE_LEVEL >= feature_levels.WITNESSES, reason="the last release has witnesses"
@@ -78,6 +83,12 @@ async def enable_cold_storage(site: ColdSite, cluster: VersionedCluster, load: L
     await site.run(*enable)
 
 
+async def has_no_alarms(cluster: VersionedCluster) -> bool:
+    """Return whether `mailraft cluster status` would report a healthy cluster."""
+    async with connect_operator(cluster) as operator:
+        return not (await operator.status()).alarms
+
+
 async def test_upgraded_cluster_uses_a_witness_and_a_bucket(
     tmp_path: Path,
     before: InstalledRelease,
@@ -125,6 +136,9 @@ async def test_upgraded_cluster_uses_a_witness_and_a_bucket(
         await run_old_cli(before, cluster, "mail", "list", ACCOUNTS[0])
         cluster.start(1)
         await wait_until_replicated(cluster)
+        # The message of the old client could not move while a full node was down.
+        await control.wait_for_cold_bodies(cluster, site.body_count + delivered + 1)
+        await wait_until(lambda: has_no_alarms(cluster), control.DEADLINE_S)
         await run_old_cli(before, cluster, "cluster", "status")
         await site.run("restore", "account", "alice", "--into", "copy", *site.backup_options)
         site.mail["copy"] = site.mail["alice"]

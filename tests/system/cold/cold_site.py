@@ -14,7 +14,7 @@ from tests.system.cold import control
 from tests.system.cold.control import DAY_MS, SECOND_MS
 
 import commands
-from mailraft.client import Consistency
+from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.ops import metrics
 from mailraft.cluster.ops.local.cluster import LocalCluster
@@ -117,8 +117,8 @@ class ColdSite:
             asyncio.timeout(control.DEADLINE_S),
         ):
             for node in await self.cluster.maps(control.list_full_nodes(self.cluster)):
-                replica = await self._find_replica(node)
                 for account, messages in self.mail.items():
+                    replica = await _find_replica(client, account, node)
                     before = await self._count_cold_reads(node)
                     while await self._count_cold_reads(node) <= before:
                         await asyncio.sleep(control.POLL_INTERVAL_S)
@@ -131,9 +131,9 @@ class ColdSite:
 
     async def assert_mail(self, node: int = 0) -> None:
         """Assert that each account has exactly its messages, on any node or on the given one."""
-        pinned = {"replica": await self._find_replica(node)} if node else {}
         async with self.cluster.client(deadline_s=CLIENT_DEADLINE_S) as client:
             for account, messages in self.mail.items():
+                pinned = {"replica": await _find_replica(client, account, node)} if node else {}
                 listed = client.iter_messages(account, consistency=Consistency.LINEARIZABLE)
                 found = [
                     await client.fetch_body(
@@ -151,13 +151,8 @@ class ColdSite:
             await asyncio.sleep(control.POLL_INTERVAL_S)
         return scrape.total("mailraft_cold_reads_total")
 
-    async def _find_replica(self, node: int) -> int:
-        """Return the replica ID that a node has in all shards."""
-        [cluster_map] = (await self.cluster.maps([node])).values()
-        [found] = {
-            each.replica_id
-            for shard in cluster_map.shards
-            for each in shard.replicas
-            if each.node_id == node
-        }
-        return found
+
+async def _find_replica(client: AsyncClient, account: str, node: int) -> int:
+    """Return the ID of the replica of an account's shard on a node."""
+    replicas = (await client.locate(account)).shard.replicas
+    return next(each.replica_id for each in replicas if each.node_id == node)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import sys
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 from tests.system.cold import control
@@ -14,6 +17,7 @@ from tests.system.witness.layout import assert_layout, connect_operator, wait_un
 
 import commands
 from mailraft.cluster.backup.stores.key_file import load_keys
+from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.ops.local.cluster import LocalOptions
 from mailraft.cluster.ops.local.cold_storage import KEY_FILE
 from mailraft.node.cold.pack import open_pack
@@ -22,6 +26,21 @@ from mailraft.wire.object_storage import ObjectMissingError
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 
 SIZES_BYTES = [2_000] * 10 + [100_000] * 3 + [1_400_000]
+
+
+class ShortGraceChild(ChildProcess):
+    """A process that is started through start_with_short_grace.py."""
+
+    def __init__(self, name: str, arguments: Sequence[str], log_path: Path) -> None:
+        super().__init__(name, arguments, log_path)
+        starter = str(Path(__file__).with_name("start_with_short_grace.py"))
+        self._command = (sys.executable, "-P", starter, *arguments, "--with-parent")
+
+
+@pytest.fixture
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the nodes of a cluster that is started afterwards delete expired mail within seconds."""
+    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ShortGraceChild)
 
 
 def count_bodies_in_bucket(site: ColdSite) -> int | None:
@@ -42,6 +61,7 @@ async def wait_until_bucket_is_exact(site: ColdSite, count: int) -> None:
             await asyncio.sleep(1)
 
 
+@pytest.mark.usefixtures("short_grace")
 async def test_deleted_mail_leaves_the_bucket(site: ColdSite) -> None:
     """Expunged mail stays for its undelete window and then leaves, but a backup still has it."""
     alice, bob, carol, _ = ACCOUNTS
@@ -137,11 +157,14 @@ async def test_forced_recovery_keeps_cold_bodies(site: ColdSite) -> None:
     for node in (2, 3):
         cluster.kill(node)
         cluster.forget(node)
-    recover = ("unsafe", "recover", *commands.build_connection_options(cluster))
+    recover = ("unsafe", "recover")
     async with asyncio.timeout(control.DEADLINE_S):
-        while "give up" not in await commands.run(*recover, "--dry-run"):  # noqa: ASYNC110
+        # The meta group and both shards must have noticed that their leader is gone.
+        while len((await site.run(*recover, "--dry-run"))["shards"]) < 3:  # noqa: ASYNC110
             await asyncio.sleep(1)
-    await commands.run(*recover, stdin="give up n2 n3\n")
+    await commands.run(
+        *recover, *commands.build_connection_options(cluster), stdin="give up n2 n3\n"
+    )
     await site.assert_mail()
     await site.deliver([5_000])
     await site.move_all()

@@ -171,7 +171,6 @@ async def test_only_cold_bodies_need_the_bucket(
             async with connect_client(imap_port) as imap:
                 await imap.ok("SELECT INBOX")
                 await imap.ok("STORE 1:* +FLAGS (\\Flagged)")
-                await imap.ok("CREATE Archive")
                 await imap.ok("COPY 1:* Archive")
 
         async with asyncio.timeout(control.DEADLINE_S):

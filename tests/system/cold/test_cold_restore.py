@@ -57,7 +57,8 @@ async def test_restored_cluster_has_its_own_packs(site: ColdSite, tmp_path: Path
     await site.deliver([3_000, LARGE_BYTES])
     await site.move_all()
     await site.deliver([4_000])
-    await site.run("backup", "stream", "--for", "8", *site.backup_options)
+    connection = commands.build_connection_options(site.cluster)
+    await commands.run("backup", "stream", "--for", "15", *connection, *site.backup_options)
     assert (await commands.run_json("backup", "verify", *site.backup_options))["problems"] == []
     options = site.cluster.options
     await destroy(site)
