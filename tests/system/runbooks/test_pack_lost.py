@@ -25,7 +25,8 @@ async def test_pack_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     options = LocalOptions(nodes=3, shards=1, cold_url=COLD_URL, cold_key_file=key_file)
     with run_seaweedfs(tmp_path / "weed", monkeypatch) as server:
         async with start_site(tmp_path, options) as site:
-            cluster, cold = site.cluster, ColdSite(site.cluster, server, key_file)
+            cluster = site.cluster
+            cold = ColdSite(cluster, server, tmp_path / "backup.key")
             await cold.create_accounts()
             await cold.deliver([100_000, 120_000, 5_000])
             await cold.move_all()
