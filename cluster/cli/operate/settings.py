@@ -127,7 +127,7 @@ SETTINGS = (
     ),
     ClusterSetting(
         "cold_after_ms",
-        "age at which bodies move to cold storage; 0: never",
+        "age at which bodies move to the bucket; 0: never",
         _format_duration,
         parse_duration_ms,
     ),
@@ -136,7 +136,7 @@ SETTINGS = (
     ),
     ClusterSetting(
         "cold_grace_ms",
-        "how long an unused pack stays in the bucket; 0: 1d",
+        "how long an unused pack is kept; 0: 1d",
         _format_duration,
         parse_duration_ms,
     ),
