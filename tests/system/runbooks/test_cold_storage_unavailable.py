@@ -23,7 +23,7 @@ async def test_runbook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     options = LocalOptions(nodes=3, shards=1, cold_url=COLD_URL, cold_key_file=key_file)
     with run_seaweedfs(tmp_path / "weed", monkeypatch) as server:
         async with start_site(tmp_path, options) as site:
-            cold = ColdSite(site.cluster, server, key_file)
+            cold = ColdSite(site.cluster, server, tmp_path / "backup.key")
             await cold.create_accounts()
             await cold.deliver([5_000])
             await cold.move_all()
