@@ -23,7 +23,7 @@ from collections.abc import (
 )
 from dataclasses import dataclass, field
 from operator import methodcaller
-from typing import Any, Final, NamedTuple, NoReturn, Protocol
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, runtime_checkable
 
 import grpc
 from google.protobuf import message_factory
@@ -76,9 +76,6 @@ class NodeBackend(Protocol):
     def replicas(self) -> Iterable[Replica]:
         """Return this node's full replicas of mail shards, in no particular order."""
 
-    def witnesses(self) -> Iterable[Replica]:
-        """Return this node's witnesses, which know their leaders but serve no request."""
-
     @property
     def meta(self) -> Replica | None:
         """This node's replica of the meta group, or None if it has none."""
@@ -87,10 +84,6 @@ class NodeBackend(Protocol):
         """Return a message body in its storage format (mailraft.wire.bodies), or None if it is
         missing.
         """
-
-    @property
-    def cold_reader(self) -> ColdReader:
-        """The reader for the bodies that are missing because they are in cold storage."""
 
     def digests(self, group: GroupId) -> Digests:
         """Return the local replica's recent digests, in ascending order of applied index."""
@@ -133,6 +126,24 @@ class NodeBackend(Protocol):
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
         """Raise DiskFullError if there is not enough free disk space to accept a command."""
+
+
+# Implementations of NodeBackend that were written for an earlier release lack the members below.
+
+
+@runtime_checkable
+class WitnessHost(Protocol):
+    """A NodeBackend that can have witnesses."""
+
+    def witnesses(self) -> Iterable[Replica]:
+        """Return this node's witnesses, which know their leaders but serve no request."""
+
+
+@runtime_checkable
+class ColdStorageHost(Protocol):
+    """A NodeBackend that can read the bodies that are in cold storage."""
+
+    cold_reader: ColdReader
 
 
 @dataclass(frozen=True, slots=True)

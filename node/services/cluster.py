@@ -13,7 +13,7 @@ from typing import Protocol
 from mailraft.node.common.interfaces import META_GROUP, get_node_number
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import read_levels, validate, write_levels
-from mailraft.node.services.base import HandlerCall, NodeBackend
+from mailraft.node.services.base import HandlerCall, NodeBackend, WitnessHost
 from mailraft.node.services.reading import blobs
 from mailraft.node.services.writing import append
 from mailraft.v1 import cluster_pb2 as pb
@@ -172,7 +172,7 @@ class ClusterHandler:
 
     def _collect_leader_hints(self, current: pb.ClusterMap) -> dict[int, pb.LeaderHint]:
         hints = {shard.id: shard.leader for shard in current.shards if shard.HasField("leader")}
-        for replica in (*self._node.replicas(), *self._node.witnesses()):
+        for replica in _list_all_replicas(self._node):
             leader, term = replica.leadership.leader, replica.leadership.term
             if leader and term >= (hints[replica.group].term if replica.group in hints else 0):
                 hints[replica.group] = _make_leader_hint(replica)
@@ -247,7 +247,7 @@ class ClusterHandler:
         The result covers this node and the nodes that lead a shard with a replica here.
         """
         ages_ms = {self._node.cluster.node: 0}
-        for replica in (*self._node.replicas(), *self._node.witnesses()):
+        for replica in _list_all_replicas(self._node):
             leader = get_node_number(replica.leadership.leader)
             if leader:
                 ages_ms[leader] = min(ages_ms.get(leader, 2**31), replica.heard_age_ms())
@@ -290,3 +290,8 @@ def _build_limits() -> pb.Limits:
         request_id_window_ms=limits.REQUEST_ID_WINDOW_MS,
         tombstone_window_ms=TOMBSTONE_WINDOW_MS,
     )
+
+
+def _list_all_replicas(node: NodeBackend) -> list[Replica]:
+    """Return the full replicas and the witnesses of a node."""
+    return [*node.replicas(), *(node.witnesses() if isinstance(node, WitnessHost) else ())]

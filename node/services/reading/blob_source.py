@@ -21,7 +21,7 @@ from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.base import ColdStorageHost, HandlerCall
 from mailraft.node.services.writing.content import (
     INLINE_MAX_BYTES,
     DecompressionBudget,
@@ -73,6 +73,8 @@ async def read_compressed(
         if cold.pack == failed_pack:
             log.error("shard %d: cannot read a cold body, because %s", replica.group, cause)
             raise blob_corrupt_error(replica, row, cause, "in cold storage")
+        if not isinstance(call.node, ColdStorageHost):
+            raise errors.ColdStorageUnavailableError("this node cannot read cold storage")
         pack = find_pack(replica.view, cold.pack)
         try:
             return await call.node.cold_reader.read(
