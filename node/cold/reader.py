@@ -72,6 +72,10 @@ class ColdReader:
         # This is the time of the last response, or of the first request after an idle period.
         self._progress_s = -math.inf
 
+    @property
+    def is_configured(self) -> bool:
+        return self._access.is_configured
+
     async def read(
         self, pack: PackObject, offset: int, length: int, deadline_s: float, *, defer: bool = False
     ) -> bytes:
@@ -125,7 +129,7 @@ class ColdReader:
     def _check_available(self) -> None:
         """Fail at once if a request is very unlikely to succeed."""
         now_s = self._now_s()
-        if not self._access.is_configured:
+        if not self.is_configured:
             raise _make_unavailable_error("cold_url and cold_key_file are not set on this node")
         if now_s < self._suspended_until_s:
             raise _make_unavailable_error(self._cause)

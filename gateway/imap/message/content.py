@@ -86,14 +86,16 @@ class MessageContent:
         return b"".join([each async for each in self.iter_chunks(start, count)])
 
     async def read_part_header(self, part: blob_pb2.BodyPart) -> bytes:
-        """Return the header of an attached message, without reading the rest of a small message.
+        """Return the header of an attached message, which the store keeps locally for cold mail.
 
-        The store has such a header locally even if the message is in cold storage.
+        A small message that is not cold is read as a whole, because a digest would otherwise need
+        one request for each of its parts.
         """
         start, count = part.header_offset_bytes, part.header_size_bytes
-        if self._stored is not None or not self._is_small or not count:
+        layout = await self.read_layout()
+        if not layout.is_cold or self._stored is not None or not self._is_small or not count:
             return await self.read(start, count)
-        begin, end, skip = (await self.read_layout()).to_stored_range(start, count)
+        begin, end, skip = layout.to_stored_range(start, count)
         # A header begins after a line ending, so the preceding byte does not affect the conversion.
         return convert_to_crlf(await self._fetch(begin, end))[skip : skip + count]
 

@@ -11,12 +11,14 @@ class CrlfLayout:
     """The MIME parts of a message, with offsets that count every line ending as CRLF.
 
     `as_stored` is true if the message has no bare LF, so that these offsets equal the stored ones.
+    `is_cold` is true if the message is in cold storage.
     """
 
     def __init__(self, structure: blob_pb2.GetStructureResponse) -> None:
         self._stored = [each.offset_bytes for each in structure.crlf_places]
         self._sent = [each.crlf_offset_bytes for each in structure.crlf_places]
         self.root, self.as_stored = structure.root, not self._sent
+        self.is_cold = structure.cold
         if not self.as_stored:
             self._convert_offsets(self.root, dict(zip(self._stored, self._sent, strict=True)))
         self.size = self.root.body_offset_bytes + self.root.body_size_bytes

@@ -8,6 +8,7 @@ from contextlib import suppress
 from cachetools import LRUCache
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
+from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
@@ -46,6 +47,8 @@ class StructureService:
             served=reading.served,
             blob_id=tokens.format_blob_id(row.index, row.ordinal),
         )
+        if call.node.cold_reader.is_configured:
+            response.cold = cold_rows.read_body(reading.view, row.index, row.ordinal) is not None
         key = reading.replica.group, row.index, row.ordinal
         serialized = self._cache.get(key)
         if serialized is None:

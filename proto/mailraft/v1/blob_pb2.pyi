@@ -407,10 +407,15 @@ class GetStructureResponse(_message.Message):
     ROOT_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
     CRLF_PLACES_FIELD_NUMBER: _builtins.int
+    COLD_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     blob_id: _builtins.str
     truncated: _builtins.bool
     """True if parts were omitted because of the limits of 1,000 parts and 32 nesting levels."""
+    cold: _builtins.bool
+    """True if the message is in cold storage. A read of only its header, or of the header of an
+    attached message, then avoids a request to the bucket.
+    """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -433,10 +438,11 @@ class GetStructureResponse(_message.Message):
         root: Global___BodyPart | None = ...,
         truncated: _builtins.bool = ...,
         crlf_places: _abc.Iterable[Global___CrlfPlace] | None = ...,
+        cold: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["root", b"root", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "crlf_places", b"crlf_places", "root", b"root", "served", b"served", "state", b"state", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "cold", b"cold", "crlf_places", b"crlf_places", "root", b"root", "served", b"served", "state", b"state", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

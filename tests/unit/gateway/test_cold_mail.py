@@ -11,6 +11,7 @@ from cold_cluster import run_cold_cluster
 from imap_client import connect_client
 from imap_gateway import run_gateway
 from mailraft.node.cold import reader
+from mailraft.node.services.reading import blob_source
 from mailraft.wire.object_storage import BucketUnavailableError
 from managesieve_client import PASSWORD_HASH
 from pop3_client import connect_pop3, run_pop3
@@ -139,6 +140,18 @@ async def test_lists_make_no_request_and_all_responses_stay_the_same(cluster):
     assert cluster.requests == []
     assert await read_bodies() == bodies
     assert {each.split()[0] for each in cluster.requests} == {"get_range"}
+
+
+async def test_the_structure_of_a_local_digest_takes_no_read_for_each_part(cluster, monkeypatch):
+    """The separate reads of attached headers, which spare the bucket, are limited to cold mail."""
+    await cluster.mail.append("alice", [make_multipart(b"digest", *[ATTACHED] * 20)])
+    read_local, reads = blob_source.read_local, []
+    monkeypatch.setattr(
+        blob_source, "read_local", lambda *each: reads.append(each) or read_local(*each)
+    )
+    [[response]] = (await run_imap(cluster, ["FETCH * (BODYSTRUCTURE)"])).values()
+    assert response.count('"plain" (("Bob"') == 20
+    assert len(reads) == 2  # The node parses the message, and the gateway fetches it.
 
 
 async def test_an_outage_affects_only_old_bodies(cluster, monkeypatch):

@@ -199,6 +199,7 @@ class FakeNode:
     """A fake node that implements the Shards and Maps interfaces."""
 
     node_name = "node-7"
+    cold_reader = SimpleNamespace(is_configured=False)
 
     def __init__(self) -> None:
         self.cluster = FakeCluster()
