@@ -15,7 +15,7 @@ from mailraft.mime.fields import find_body
 from mailraft.mime.raw_fields import locate_fields
 
 ACCOUNTS = tuple(f"account-{number}" for number in range(200))
-TASKS = 32
+TASKS = 64
 # These values give a mean message size of about 64 KB, which the sizing examples assume.
 ATTACHMENT_EVERY, ATTACHMENT_MEAN_BYTES, ATTACHMENT_MAX_BYTES = 10, 600_000, 8_000_000
 # Compression would hide most text even without encryption. Some messages therefore contain this
@@ -79,7 +79,10 @@ def _attach(text: bytes, encoding: bytes, content: bytes) -> bytes:
 
 async def deliver(client: AsyncClient, mix: MailMix, number: int, account: str) -> StoredMessage:
     """Deliver the message with this number to an account."""
-    raw = mix.build(number)
+    return await _deliver_raw(client, mix.build(number), number, account)
+
+
+async def _deliver_raw(client: AsyncClient, raw: bytes, number: int, account: str) -> StoredMessage:
     [result] = (await client.deliver(raw, to=[account])).recipients
     return StoredMessage(number, account, result.message_id, result.memberships[0].uid, len(raw))
 
@@ -103,8 +106,9 @@ async def fill(
         nonlocal started, started_bytes
         while started_bytes < size_bytes:
             number, started = started, started + 1
-            started_bytes += len(mix.build(number))
-            message = await deliver(client, mix, number, accounts[number % len(accounts)])
+            raw = mix.build(number)
+            started_bytes += len(raw)
+            message = await _deliver_raw(client, raw, number, accounts[number % len(accounts)])
             stored.append(message)
             progress.add(message.size_bytes)
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import time
+
+from bench.harness import cpu_s
 
 _START_S = time.monotonic()
 
 
 def report(text: str) -> None:
-    """Print a line with the time since the benchmark started."""
-    print(f"{time.monotonic() - _START_S:5.0f} s  {text}", flush=True)
+    """Print a line with the elapsed time, and the CPU time of all processes so far."""
+    elapsed_s, used_s = time.monotonic() - _START_S, cpu_s([os.getpid()])
+    print(f"{elapsed_s:5.0f} s (CPU {used_s:4.0f} s)  {text}", flush=True)
 
 
 class Progress:

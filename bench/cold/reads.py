@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from random import Random
 
@@ -19,11 +19,11 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.wire import passwords
 
-ACCOUNTS = 10
-PAIRS = 200
+PAIRS = 150
 HOT_ACCOUNT = "hot"
+IMAP_ACCOUNTS = (*mail.ACCOUNTS[:10], HOT_ACCOUNT)
 TEXT_MAX_BYTES = 20_000
-OUTAGE_MESSAGES = 200
+OUTAGE_MESSAGES = 100
 LISTING = "FETCH 1:* (FLAGS RFC822.SIZE ENVELOPE BODYSTRUCTURE BODY.PEEK[HEADER])"
 
 
@@ -37,42 +37,47 @@ class FetchTimes:
     cached_ms: float
 
 
-async def measure_fetches(
-    cluster: LocalCluster, client: AsyncClient, mix: MailMix, cold: Sequence[StoredMessage]
-) -> list[FetchTimes]:
-    """Fetch cold messages that no node has cached, each beside a local copy of the same content."""
-    accounts = mail.ACCOUNTS[:ACCOUNTS]
+async def create_logins(client: AsyncClient) -> None:
+    """Create the account for new mail, and set the passwords of the accounts that use IMAP."""
     await client.create_account(HOT_ACCOUNT)
     password_hash = passwords.hash_password(PASSWORD)
-    for account in (*accounts, HOT_ACCOUNT):
-        await client.set_password(account, password_hash)
-    candidates = [each for each in cold if each.account in accounts]
+    await asyncio.gather(*(client.set_password(each, password_hash) for each in IMAP_ACCOUNTS))
+
+
+async def measure_fetches(
+    cluster: LocalCluster,
+    client: AsyncClient,
+    mix: MailMix,
+    server: SeaweedFs,
+    messages: Sequence[StoredMessage],
+) -> list[FetchTimes]:
+    """Fetch cold messages twice, each beside a local copy of the same content."""
+    candidates = [each for each in messages if each.account in IMAP_ACCOUNTS]
     Random(1).shuffle(candidates)
     texts = [each for each in candidates if each.size_bytes <= TEXT_MAX_BYTES]
     others = [each for each in candidates if each.size_bytes > TEXT_MAX_BYTES]
-    pairs = [
-        (each, await mail.deliver(client, mix, each.number, HOT_ACCOUNT))
-        for each in (*texts[:PAIRS], *others[:PAIRS])
-    ]
+    chosen = [*texts[:PAIRS], *others[:PAIRS]]
+    copies = [await mail.deliver(client, mix, each.number, HOT_ACCOUNT) for each in chosen]
     await wait_for_index(cluster)
-    return await asyncio.to_thread(_time_pairs, cluster.imap_address, pairs)
-
-
-def _time_pairs(
-    address: str, pairs: Sequence[tuple[StoredMessage, StoredMessage]]
-) -> list[FetchTimes]:
-    accounts = {message.account for pair in pairs for message in pair}
-    connections = {account: _open_inbox(address, account) for account in accounts}
-
-    def fetch(message: StoredMessage) -> float:
-        return connections[message.account].time_command_ms(f"UID FETCH {message.uid} BODY.PEEK[]")
-
     times = []
-    for number, (cold, hot) in enumerate(pairs):
-        first_ms = {each: fetch(each) for each in order_for_round((cold, hot), number)}
-        times.append(FetchTimes(cold.size_bytes, first_ms[hot], first_ms[cold], fetch(cold)))
-    for each in connections.values():
-        each.close()
+    with ExitStack() as stack:
+        connections = {
+            account: stack.enter_context(closing(await _open_inbox(cluster, account)))
+            for account in IMAP_ACCOUNTS
+        }
+
+        async def fetch(message: StoredMessage) -> float:
+            command = f"UID FETCH {message.uid} BODY.PEEK[]"
+            return await asyncio.to_thread(connections[message.account].time_command_ms, command)
+
+        requests = await server.count_requests()
+        for number, (cold, hot) in enumerate(zip(chosen, copies, strict=True)):
+            first_ms = {each: await fetch(each) for each in order_for_round((cold, hot), number)}
+            cached_ms = await fetch(cold)
+            before, requests = requests, await server.count_requests()
+            # A message may already be cached, because it shares a segment with an earlier one.
+            if requests["GET"] > before["GET"]:
+                times.append(FetchTimes(cold.size_bytes, first_ms[hot], first_ms[cold], cached_ms))
     return times
 
 
@@ -80,20 +85,20 @@ async def check_outage(
     cluster: LocalCluster, client: AsyncClient, mix: MailMix, server: SeaweedFs, cold: StoredMessage
 ) -> None:
     """Kill the bucket, and raise an error unless only the uncached `cold` message is affected."""
-    await client.set_password(cold.account, passwords.hash_password(PASSWORD))
     server.kill()
-    with closing(await asyncio.to_thread(_open_inbox, cluster.imap_address, cold.account)) as imap:
+    with closing(await _open_inbox(cluster, cold.account)) as imap:
         for command in (LISTING, "SEARCH HEADER Received bench", "STORE 1:* +FLAGS (\\Seen)"):
             await asyncio.to_thread(imap.run_command, command)
         response = await asyncio.to_thread(imap.run_unchecked, f"UID FETCH {cold.uid} BODY.PEEK[]")
     if b" NO [UNAVAILABLE]" not in response:
         raise AssertionError(f"a cold FETCH without the bucket ended with {response[-200:]!r}")
-    for number in range(OUTAGE_MESSAGES):
-        await mail.verify(client, mix, await mail.deliver(client, mix, number, HOT_ACCOUNT))
+    deliveries = (mail.deliver(client, mix, each, HOT_ACCOUNT) for each in range(OUTAGE_MESSAGES))
+    new = await asyncio.gather(*deliveries)
+    await asyncio.gather(*(mail.verify(client, mix, each) for each in new))
     await asyncio.to_thread(server.start)
 
 
-def _open_inbox(address: str, account: str) -> RawImapClient:
-    connection = RawImapClient(address, account)
-    connection.run_command("SELECT INBOX")
+async def _open_inbox(cluster: LocalCluster, account: str) -> RawImapClient:
+    connection = await asyncio.to_thread(RawImapClient, cluster.imap_address, account)
+    await asyncio.to_thread(connection.run_command, "SELECT INBOX")
     return connection
