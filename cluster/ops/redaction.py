@@ -1,9 +1,9 @@
 """Removes identifying data from log and audit lines, for debug bundles.
 
 Logs already contain no message content, and show accounts as keyed hashes unless `log_addresses` is
-set. Bundles are shared with outsiders, so this module goes further. It replaces account names and
-email, host and IP addresses with pseudonyms that are consistent within one bundle, and reduces
-exceptions to their types and code locations.
+set. Bundles are shared with outsiders, so this module goes further. It replaces account names,
+URLs, and email, host and IP addresses with pseudonyms that are consistent within one bundle, and
+reduces exceptions to their types and code locations.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any
 
 from mailraft.wire.server.call_stats import pseudonymize
 
+_URL = re.compile(r"\b(s3|https?)://[^\s\"'<>()]*[^\s\"'<>(),.:;]")
 _MAIL_ADDRESS = re.compile(r"[^\s\"'<>()\[\],;:=/]+@[^\s\"'<>()\[\],;:=/]+")
 _IPV4 = re.compile(r"(?<![\d.])(?:\d{1,3}\.){3}\d{1,3}(?![\d.])")
 _IPV6 = re.compile(
@@ -49,7 +50,8 @@ class Redactor:
         self._key = key or secrets.token_bytes(KEY_BYTES)
 
     def redact_text(self, text: str) -> str:
-        """Return the text with all host, email and IP addresses replaced by pseudonyms."""
+        """Return the text with all URLs and host, email and IP addresses replaced by pseudonyms."""
+        text = _URL.sub(lambda match: self._make_pseudonym(f"{match[1]}-url", match[0]), text)
         for host in sorted(self._names, key=len, reverse=True):
             text = text.replace(host, self._names[host])
         text = _MAIL_ADDRESS.sub(lambda match: self._make_pseudonym("address", match[0]), text)

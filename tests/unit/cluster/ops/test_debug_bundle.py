@@ -33,6 +33,8 @@ def redact_line(line: object) -> Any:
         ("mail for ada.lovelace@example.org is refused", "ada.lovelace"),
         ("dialling 10.0.0.1:7400", "10.0.0.1"),
         ("mx1.example.org is silent", "mx1.example.org"),
+        ("cannot read cold storage: s3://acme-mail/cold: AccessDenied", "acme-mail"),
+        ("Connection refused (https://s3.acme.example:8333)", "acme"),
     ],
 )
 def test_addresses_become_pseudonyms(text: str, gone: str) -> None:
