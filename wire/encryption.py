@@ -32,6 +32,14 @@ _KEY_FILE_COMMENT = (
     "# mailraft encryption keys, one per line. The last key encrypts new files.\n"
     "# Keep a copy of this file in a safe place: without it, nothing can be decrypted.\n"
 )
+# `backup retire-key` knows only which keys a backup store needs, so cold storage must never share
+# its key file. The purpose is part of the file, because the nodes have copies under other names.
+PURPOSE_BACKUPS, PURPOSE_COLD_STORAGE = "backups", "cold storage"
+_PURPOSE_PREFIX = "# purpose: "
+
+
+class KeyPurposeError(ValueError):
+    """A key file was created for another purpose."""
 
 
 class UnknownKeyError(Exception):
@@ -66,15 +74,26 @@ class EncryptionKey:
 
 @dataclass(frozen=True, slots=True)
 class KeyRing:
-    """The keys of a key file, oldest first."""
+    """The keys of a key file, oldest first, and the purpose that the file states, if any."""
 
     keys: tuple[EncryptionKey, ...]
+    purpose: str = field(default="", repr=False)
 
     @classmethod
-    def parse(cls, content: bytes) -> KeyRing:
-        """Parse a key file. Raises ValueError, whose message quotes nothing from the file."""
-        keys = []
+    def parse(cls, content: bytes, purpose: str = "") -> KeyRing:
+        """Parse a key file. Raises ValueError, whose message quotes nothing from the file.
+
+        The error is a KeyPurposeError if `purpose` is given and the file states the other one.
+        """
+        keys, stated = [], ""
         for number, line in enumerate(content.splitlines(), 1):
+            for each in (PURPOSE_BACKUPS, PURPOSE_COLD_STORAGE):
+                if line.strip() == f"{_PURPOSE_PREFIX}{each}".encode():
+                    stated = each
+            if purpose and stated not in ("", purpose):
+                raise KeyPurposeError(
+                    f"it was created for {stated}, and must not also be used for {purpose}"
+                )
             words = line.partition(b"#")[0].split()
             if not words:
                 continue
@@ -87,11 +106,12 @@ class KeyRing:
             keys.append(key)
         if not keys:
             raise ValueError("it contains no key")
-        return cls(tuple(keys))
+        return cls(tuple(keys), stated)
 
     def encode(self) -> bytes:
         lines = (f"{key.id} {base64.b64encode(key.secret).decode()}\n" for key in self.keys)
-        return (_KEY_FILE_COMMENT + "".join(lines)).encode()
+        purpose = f"{_PURPOSE_PREFIX}{self.purpose}\n" if self.purpose else ""
+        return (_KEY_FILE_COMMENT + purpose + "".join(lines)).encode()
 
     @property
     def current(self) -> EncryptionKey:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mailraft.wire.aws_config import AwsConfig, AwsConfigError, load_aws_config
-from mailraft.wire.encryption import KeyRing
+from mailraft.wire.encryption import PURPOSE_COLD_STORAGE, KeyRing
 from mailraft.wire.object_storage import Bucket, BucketError, S3Bucket
 
 CACHE_BYTES_DEFAULT = 64 * 1024 * 1024
@@ -90,7 +90,7 @@ class ColdAccess:
 def _load_keys(path: Path) -> KeyRing:
     try:
         with path.open("rb") as file:
-            return KeyRing.parse(file.read(_KEY_FILE_BYTES_MAX))
+            return KeyRing.parse(file.read(_KEY_FILE_BYTES_MAX), PURPOSE_COLD_STORAGE)
     except OSError as error:
         raise ColdAccessError(f"cannot read cold_key_file {path}: {error.strerror}") from None
     except ValueError as error:

@@ -35,7 +35,7 @@ class EncryptedStore:
     def __init__(self, store: BackupStore, key_file: Path) -> None:
         """Read the key file. Raises BackupKeyError."""
         self._store, self._key_file = store, key_file
-        self._keys = load_keys(key_file)
+        self._keys = load_keys(key_file, encryption.PURPOSE_BACKUPS)
         self.is_remote = store.is_remote
 
     def put(self, name: str, data: bytes) -> None:
@@ -66,7 +66,7 @@ class EncryptedStore:
     def lock(self, *, dry_run: bool = False) -> Iterator[None]:
         with self._store.lock(dry_run=dry_run):
             # A running `backup stream` adopts a rotated key with its next base backup.
-            self._keys = load_keys(self._key_file)
+            self._keys = load_keys(self._key_file, encryption.PURPOSE_BACKUPS)
             self.check_keys()
             yield
 

@@ -1,4 +1,4 @@
-"""Reads, creates and changes the file that holds the encryption keys of a backup store."""
+"""Reads, creates and changes the file that holds the keys of a backup store or of cold storage."""
 
 from __future__ import annotations
 
@@ -12,19 +12,24 @@ from pathlib import Path
 from mailraft.cluster import private_files
 from mailraft.cluster.backup.format.envelope import BackupKeyError
 from mailraft.cluster.backup.format.store import sync_directory
-from mailraft.wire.encryption import EncryptionKey, KeyRing
+from mailraft.wire.encryption import EncryptionKey, KeyPurposeError, KeyRing
 
 _SIZE_BYTES_MAX = 1 << 20
 
 
-def load_keys(path: Path) -> KeyRing:
-    """Read a key file. Raises BackupKeyError."""
+def load_keys(path: Path, purpose: str = "") -> KeyRing:
+    """Read a key file, which must suit `purpose` if that is given. Raises BackupKeyError."""
     try:
         with path.open("rb") as file:
-            return KeyRing.parse(file.read(_SIZE_BYTES_MAX))
+            return KeyRing.parse(file.read(_SIZE_BYTES_MAX), purpose)
     except OSError as error:
         raise BackupKeyError(
             f"cannot read the key file {path}: {error.strerror}", "check --key-file"
+        ) from None
+    except KeyPurposeError as error:
+        raise BackupKeyError(
+            f"cannot use the key file {path}: {error}",
+            "to create a separate one, run: mailraft backup create-key",
         ) from None
     except ValueError as error:
         raise BackupKeyError(
@@ -40,9 +45,9 @@ def check_absent(path: Path) -> None:
         )
 
 
-def create_key_file(path: Path) -> KeyRing:
+def create_key_file(path: Path, purpose: str = "") -> KeyRing:
     """Create a key file with one new key. Raises FileExistsError if the file exists."""
-    keys = KeyRing((EncryptionKey.generate(),))
+    keys = KeyRing((EncryptionKey.generate(),), purpose)
     _write_new_file(path, keys)
     sync_directory(path.parent)
     return keys
@@ -65,7 +70,8 @@ def _update(path: Path, change: Callable[[KeyRing], tuple[EncryptionKey, ...]]) 
     try:
         # Concurrent updates could otherwise drop a key that has already been used.
         fcntl.flock(directory, fcntl.LOCK_EX)
-        keys, previous = KeyRing(change(load_keys(path))), path.stat()
+        stored, previous = load_keys(path), path.stat()
+        keys = KeyRing(change(stored), stored.purpose)
         _write_new_file(temporary, keys)
         # The backup service must still be able to read the file after root has changed it.
         os.chown(temporary, previous.st_uid, previous.st_gid)

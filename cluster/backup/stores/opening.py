@@ -17,6 +17,7 @@ from mailraft.cluster.backup.stores.key_file import load_keys
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.dry_run import check_writable
 from mailraft.wire.aws_config import AwsConfigError, load_aws_config
+from mailraft.wire.encryption import PURPOSE_BACKUPS
 from mailraft.wire.object_storage import BucketError, S3Bucket, parse_url
 
 
@@ -43,7 +44,7 @@ def open_for_dry_run(location: str, key_file: Path | None) -> BackupStore | None
         check_writable(Path(location), create=True)
         if not Path(location).is_dir():
             if key_file is not None:
-                load_keys(key_file)
+                load_keys(key_file, PURPOSE_BACKUPS)
             return None
     return _check_encryption(_open_location(location, create=False), key_file, is_writer=True)
 

@@ -18,21 +18,27 @@ app = typer.Typer(rich_markup_mode=None)
 @app.command()
 def create_key(
     key_file: RequiredKeyFileOption,
+    cold: Annotated[
+        bool, typer.Option("--cold", help="Create the key file for cold storage instead.")
+    ] = False,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
     """Create a key file for a new encrypted backup store.
 
     An existing file is never overwritten. Without this file, the backups cannot be restored.
+    A key file serves either backups or cold storage, and is rejected by the other.
 
     Example: mailraft backup create-key --key-file backup.key
     """
     from mailraft.cluster.backup.stores.key_file import check_absent, create_key_file
+    from mailraft.wire.encryption import PURPOSE_BACKUPS, PURPOSE_COLD_STORAGE
 
+    purpose = PURPOSE_COLD_STORAGE if cold else PURPOSE_BACKUPS
     with report_errors(output):
         check_absent(key_file)
         check_writable(key_file.parent)
-        key_id = "" if dry_run else create_key_file(key_file).current.id
+        key_id = "" if dry_run else create_key_file(key_file, purpose).current.id
     _print_new_key(output, key_file, key_id)
 
 
@@ -83,7 +89,7 @@ def retire_key(
     """Remove an old key that the backup store no longer needs.
 
     Reads the header of every file in the store, and fails if one is encrypted with this key. Other
-    stores, copies of this store and cold storage are not checked, so none of them may use this key.
+    stores and copies of this store are not checked, so none of them may use this key.
 
     Example: mailraft backup retire-key KEY --store /srv/b --key-file b.key
     """

@@ -11,7 +11,7 @@ from pathlib import Path
 from mailraft.cluster import private_files, toml_format
 from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.errors import SettingsError
-from mailraft.wire.encryption import KeyRing
+from mailraft.wire.encryption import PURPOSE_COLD_STORAGE, KeyRing
 from mailraft.wire.object_storage import parse_url
 
 SETTINGS_FILE, KEY_FILE = "cold.toml", "cold.key"
@@ -39,16 +39,16 @@ def prepare_settings(directory: Path, url: str, key_file: Path | None) -> dict[s
         values["cold_key_file"] = str(key_file.absolute())
     elif "cold_key_file" not in values:
         if not (directory / KEY_FILE).exists():
-            create_key_file(directory / KEY_FILE)
+            create_key_file(directory / KEY_FILE, PURPOSE_COLD_STORAGE)
         values["cold_key_file"] = f"../{KEY_FILE}"  # This is relative to a node's directory.
     private_files.replace(path, toml_format.format_document(values).encode())
     return values
 
 
 def _check_key_file(path: Path) -> None:
-    hint = "to create a key file, run: mailraft backup create-key --key-file FILE"
+    hint = "to create a key file, run: mailraft backup create-key --cold --key-file FILE"
     try:
-        KeyRing.parse(path.read_bytes())
+        KeyRing.parse(path.read_bytes(), PURPOSE_COLD_STORAGE)
     except OSError as error:
         raise SettingsError(f"cannot read --cold-key-file {path}: {error.strerror}", hint) from None
     except ValueError as error:

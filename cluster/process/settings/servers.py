@@ -129,7 +129,7 @@ class NodeSettings(ServerSettings):
     Setting it moves no mail (see `mailraft cold`).
     """
     cold_key_file: Path | None = None
-    """The file with the keys that encrypt cold storage, created by `mailraft backup create-key`.
+    """The key file of cold storage, created by `mailraft backup create-key --cold`.
 
     All full nodes need the same keys. The file is reloaded when it changes.
     """

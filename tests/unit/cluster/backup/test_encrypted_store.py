@@ -21,6 +21,8 @@ from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.stores.key_file import add_key, create_key_file, load_keys
 from mailraft.cluster.backup.stores.opening import open_backup_store, open_for_dry_run
 from mailraft.cluster.cli.backup.backup import app
+from mailraft.node.cold.access import ColdAccess, ColdAccessError, ColdOptions
+from mailraft.wire.encryption import KeyRing
 
 MESSAGES = [b"Subject: first\r\n\r\n", b"Subject: second\r\n\r\n"]
 
@@ -162,6 +164,36 @@ def test_a_key_is_rotated_and_retired(store: BackupStore, shard: BackedUpShard) 
     assert run(retire).exit_code == 0
     assert [each.id for each in load_keys(Path("key")).keys] == [new]
     assert restore_messages(open_backup_store("store", Path("key"))) == MESSAGES
+
+
+def test_backups_and_cold_storage_cannot_share_a_key_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`retire-key` cannot remove a key that packs need, because each side rejects the other's file.
+
+    The purpose of a file survives a rotation.
+    """
+    monkeypatch.chdir(tmp_path)
+    for options in ("--key-file backup.key", "--key-file cold.key --cold"):
+        assert run(f"create-key {options}").exit_code == 0
+        assert run(f"rotate-key {options.removesuffix(' --cold')}").exit_code == 0
+    cold_keys = load_keys(Path("cold.key"))
+    with pytest.raises(BackupKeyError, match="created for cold storage"):
+        open_for_dry_run("store", Path("cold.key"))
+    with pytest.raises(BackupKeyError, match="created for cold storage"):
+        open_backup_store("store", Path("cold.key"), create=True)
+    open_backup_store("store", Path("backup.key"), create=True)
+    retired = run(f"retire-key {cold_keys.keys[0].id} --store store --key-file cold.key")
+    assert "created for cold storage" in retired.stderr
+    assert load_keys(Path("cold.key")) == cold_keys
+
+    def open_on_node(name: str) -> KeyRing:
+        options = ColdOptions("s3://mail/cold", Path(name), open_bucket=lambda: None)
+        return ColdAccess(options).open().keys
+
+    assert open_on_node("cold.key") == cold_keys
+    with pytest.raises(ColdAccessError, match="created for backups"):
+        open_on_node("backup.key")
 
 
 def test_dry_runs_do_not_write_the_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
