@@ -1,7 +1,8 @@
 """Finds the cold bodies of a shard that cannot be read from their packs.
 
 One listing reveals the packs that are missing or have the wrong size. Other damage is found only by
-reading a pack. A pack counts as lost only after a read, because a listing may be incomplete.
+reading a pack. A pack counts as lost only after a read, because a listing may be incomplete. A pack
+whose key is missing counts as lost too, so that its bodies can be restored from a backup.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdStepError, Leader
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.v1 import common_pb2
-from mailraft.wire.encryption import NewerEncryptionError, UnknownKeyError
+from mailraft.wire.encryption import NewerEncryptionError, UnknownKeyError, read_key_id
 
 _ROWS_PER_SLICE = 256  # The event loop runs other tasks after this many rows.
 
@@ -46,10 +47,14 @@ class PackCheck:
         if shard is None or not needed:
             return
         self.packs = len(needed)
-        bucket = (await session.open_bucket()).bucket
-        sizes = dict(await session.context.run_in_thread(bucket.list, shard.directory))
-        for pack_id, pack in needed:
-            if sizes.get(pack.name) == pack.size_bytes and not self._should_read(pack_id):
+        opened = await session.open_bucket()
+        sizes = dict(await session.context.run_in_thread(opened.bucket.list, shard.directory))
+        key_ids = {each.id for each in opened.keys.keys}
+        for number, (pack_id, pack) in enumerate(needed, 1):
+            if not number % _ROWS_PER_SLICE:
+                await asyncio.sleep(0)
+            is_listed = sizes.get(pack.name) == pack.size_bytes
+            if is_listed and read_key_id(pack.header) in key_ids and not self._should_read(pack_id):
                 continue
             self.read_packs += 1
             lost = await self._verify(pack_id)
@@ -85,7 +90,11 @@ async def read_pack(session: LeaderSession, pack_id: bytes) -> bulk.BulkRead:
         read: bulk.BulkRead = await session.context.run_in_thread(
             bulk.read_bodies, opened.bucket, opened.keys, locations
         )
-    except (UnknownKeyError, NewerEncryptionError) as error:
+    except UnknownKeyError as error:
+        name = locations[0].pack.name
+        cause = f"cold_key_file lacks the key {error.key_id}, which the pack {name} needs"
+        return bulk.BulkRead(lost={each.position: cause for each in locations})
+    except NewerEncryptionError as error:
         name = locations[0].pack.name
         raise ColdStepError(f"the pack {name} cannot be decrypted, because {error}") from error
     await session.context.pace(sum(map(len, read.found.values())), 0)

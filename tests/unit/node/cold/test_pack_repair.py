@@ -16,7 +16,7 @@ from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.packs import repair_packs
-from mailraft.cluster.backup.stores.key_file import add_key
+from mailraft.cluster.backup.stores.key_file import add_key, create_key_file
 from mailraft.cluster.backup.stream import LogArchiver
 from mailraft.cluster.ops.checks import IntegrityChecker
 from mailraft.internal.v1 import audit_service_pb2
@@ -165,6 +165,21 @@ async def test_lost_packs_are_restored_from_backups_and_the_log(
     await cluster.move_all()
     assert cluster.state.bodies == len(before)
     assert not (await PackClient(nodes).check(SHARD, read=True)).lost
+
+
+async def test_packs_whose_key_is_lost_are_restored_from_a_backup(
+    cluster: ColdCluster, nodes: BackupNodeClient, store: DirectoryStore
+) -> None:
+    """A backup does not depend on the key of cold storage, so it also repairs the loss of that."""
+    await store_cold_messages(cluster, MESSAGES[:5])
+    await create(nodes, store)
+    cluster.key_file.unlink()
+    create_key_file(cluster.key_file)
+    repair = partial(repair_packs, PackClient(nodes), SHARD, cluster_id=cluster.map.cluster_id)
+    assert "cold_key_file lacks the key" in (await repair(None)).problems[0]
+    result = await repair(store)
+    assert (result.from_backup, result.remaining) == (5, 0)
+    assert await fetch_messages(cluster.mail) == sorted(MESSAGES[:5])
 
 
 async def test_a_copy_with_other_content_is_rejected(
