@@ -9,6 +9,7 @@ from mailraft.node.cold import pack_writer
 from mailraft.node.cold.pack_reader import PackReader
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.mailstore.cold import rows
+from mailraft.wire.object_storage import BucketError
 
 SOURCE_PACKS_MAX = 16  # One step reads at most this many packs.
 
@@ -33,7 +34,12 @@ class Repacker:
         await pack_writer.check_access(session)
         outgoing: list[pack_writer.OutgoingBody] = []
         for pack_id in sources:
-            found = await self._reader.read(session, pack_id)
+            try:
+                found = await self._reader.read(session, pack_id)
+            except BucketError:
+                # Each pass selects the same packs together, so this one would block the others.
+                self._queue.extendleft(each for each in sources[::-1] if each != pack_id)
+                raise
             outgoing += [pack_writer.OutgoingBody(body, source_pack=pack_id) for body in found]
         if outgoing:
             # Neighbours in the log tend to be read together.

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from mailraft.node.cold import recall
 from mailraft.node.cold.collector import PackCollector
 from mailraft.node.cold.mover import Mover
-from mailraft.node.cold.pack import PackBody
 from mailraft.node.cold.pack_reader import PackReader
 from mailraft.node.cold.repack import Repacker
 from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdContext, LeaderSession
@@ -80,14 +79,6 @@ class ColdShard:
             session = LeaderSession(self._context, self.replica)
             await self._wait_until_current(session)
             return await self._mover.move_now(session, positions)
-
-    async def recall_bodies(self, bodies: Sequence[PackBody]) -> int:
-        """Store copies of cold bodies on all replicas, and return how many were cold.
-
-        The caller must have verified the copies. Raises BucketError or a MailraftError.
-        """
-        async with self._context.lock:
-            return await recall.recall_bodies(LeaderSession(self._context, self.replica), bodies)
 
     def _list_work(
         self, session: LeaderSession

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cold_cluster import MINUTE_MS, ColdCluster, run_cold_cluster
+from cold_cluster import MINUTE_MS, SHARD, ColdCluster, run_cold_cluster
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold import disk_check, pack_reader, recall
 from mailraft.node.cold.session import LeaderSession
@@ -146,6 +146,29 @@ async def test_an_object_that_the_bucket_refuses_blocks_no_other(cluster: ColdCl
         await cluster.settle()
         assert "InvalidObjectState" in cluster.shard.problem
     assert cluster.state.bodies == 1
+
+
+async def test_a_refused_object_does_not_block_a_repack(cluster: ColdCluster) -> None:
+    """The packs that would be merged with an archived pack are repacked without it."""
+    await cluster.add_mail(3, size_bytes=5_000)
+    cluster.policy.cold_pack_bytes = 5_000
+    await cluster.move_all()
+    archived = cluster.list_packs()[1].name
+
+    def refuse(request: str) -> None:
+        if archived in request:
+            raise BucketDeniedError("InvalidObjectState")
+
+    key = EncryptionKey.generate()
+    keys = KeyRing((*cluster.keys.keys, key))
+    cluster.key_file.write_bytes(keys.encode())
+    # The first check of a new key reads a random pack, which must not be the archived one.
+    assert not await cluster.node.cold.context.find_access_problem(SHARD, cluster.bucket, keys)
+    cluster.before_request, cluster.policy.cold_pack_bytes = refuse, 100_000
+    for _ in range(3):
+        await delete_dead_packs(cluster)
+    old = [each for each in cluster.list_packs() if read_key_id(each.encryption_header) != key.id]
+    assert [each.name for each in old if each.live_bodies] == [archived]
 
 
 async def test_deleted_mail_leaves_the_bucket(cluster: ColdCluster) -> None:
