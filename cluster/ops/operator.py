@@ -60,10 +60,14 @@ class AdminClient:
         deadline_s: float = DEADLINE_S,
         fallbacks: Sequence[str] = (),
     ) -> None:
-        self._next_addresses = itertools.cycle((*fallbacks, address))
         self._deadline_s = deadline_s
         self._address, self._channels = address, ChannelCache(credentials)
         self._ids = RequestIdGenerator()
+        self.set_fallbacks(fallbacks)
+
+    def set_fallbacks(self, fallbacks: Sequence[str]) -> None:
+        """Replace the servers that are tried when the current one becomes unavailable."""
+        self._next_addresses = itertools.cycle((*fallbacks, self._address))
 
     async def __aenter__(self) -> Self:
         return self

@@ -32,8 +32,9 @@ DOCUMENTED = {
 class Shell:
     """A helper that runs `mailraft` commands against one cluster."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
-        self._server = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
+    def __init__(self, cluster: LocalCluster, server: str = "") -> None:
+        server = server or cluster.router_address
+        self._server = ("--server", server, "--certs", str(cluster.certs_folder))
 
     async def run(self, *arguments: str) -> tuple[int | None, str]:
         """Run a command and return its exit status and standard output."""
@@ -120,7 +121,8 @@ async def test_node_is_added_drained_and_decommissioned(
         assert [each["replicas"] for each in nodes.values()] == [3, 3, 3, 3]
         assert await shell.line("node", "undrain", "n1") == "n1 active"
         await _check_inspection_commands(shell)
-        output = await shell.line("node", "decommission", "n4")
+        # The command must finish through another node after the one that it called has exited.
+        output = await Shell(cluster, address).line("node", "decommission", "n4")
         assert re.fullmatch(r"n4 replicas 3→0 in \d+\.\d s; the node was removed", output), output
         assert await asyncio.wait_for(process.wait(), DEADLINE_S) == 0
     assert re.fullmatch(healthy.format(3), await shell.line("check", "health"))
