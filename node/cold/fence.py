@@ -23,8 +23,10 @@ class FencedError(BucketError):
 
 
 def write_marker(bucket: Bucket, shard: cold_pb2.ColdShardRecord) -> None:
-    """Write the marker of the shard's current history."""
-    bucket.put(names.fence_name(shard, shard.history), _MARKER_TEXT)
+    """Write the marker of the shard's current history, and read it back."""
+    name = names.fence_name(shard, shard.history)
+    bucket.put(name, _MARKER_TEXT)
+    bucket.get(name)  # As with a pack, an acknowledgement does not prove that the object exists.
 
 
 def check(bucket: Bucket, shard: cold_pb2.ColdShardRecord) -> None:

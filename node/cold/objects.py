@@ -7,14 +7,17 @@ import logging
 from collections.abc import Callable, Sequence
 
 from mailraft.node.cold import fence
-from mailraft.node.cold.session import COMMAND_DEADLINE_S, LeaderSession
+from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdStepError, LeaderSession
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.cold import names, rows
+from mailraft.node.replica.durability import all_voters
 from mailraft.v1 import common_pb2
+from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 
 _LOOKUPS_PER_SLICE = 256
+_REPLICATION_WAIT_S = 2.0
 
 
 async def find_packs(session: LeaderSession, select: Callable[[View, bytes], bool]) -> list[str]:
@@ -52,13 +55,32 @@ async def find_unknown_packs(session: LeaderSession) -> list[str]:
 async def delete(session: LeaderSession, object_names: Sequence[str], event: str) -> None:
     """Delete packs, unless another history has fenced this one. Raises BucketError.
 
-    `event` is the label under which the packs are counted.
+    The caller has chosen the packs by the applied state. `event` is the label under which they are
+    counted.
     """
     shard, context = rows.read_shard(session.view), session.context
     if shard is None or not object_names:
         return
+    await _wait_for_all_replicas(session)
     bucket = (await session.open_bucket()).bucket
     await context.run_in_thread(fence.check, bucket, shard)
     await context.run_in_thread(bucket.delete, object_names)
     context.metrics.packs.labels(event).inc(len(object_names))
     log.info("shard %d: %s %d packs in cold storage", session.group, event, len(object_names))
+
+
+async def _wait_for_all_replicas(session: LeaderSession) -> None:
+    """Raise ColdStepError unless every full voter has the applied entries on its disk.
+
+    A forced recovery may continue from any of them. One that lacks the death of a pack still needs
+    that pack, or applies an uncommitted move to it and so drops its own copies of the bodies.
+    """
+    replica, deadline_s = session.replica, session.context.now_s() + _REPLICATION_WAIT_S
+    try:
+        replica.check_contact(all_voters)
+    except errors.QuorumUnavailableError:
+        met = common_pb2.LEVEL_MET_NO
+    else:
+        met = await replica.wait_durable(replica.applied_index, all_voters, deadline_s=deadline_s)
+    if met != common_pb2.LEVEL_MET_YES:
+        raise ColdStepError("no pack is deleted while a full replica of the shard is down or lags")

@@ -26,6 +26,7 @@ from mailraft.node.common.interfaces import Proposal
 from mailraft.node.common.metrics import ColdMetrics
 from mailraft.node.mailstore import renumber
 from mailraft.node.mailstore.cold import names, rows
+from mailraft.v1 import common_pb2
 from mailraft.wire.encryption import EncryptionKey, KeyRing
 from mailraft.wire.object_storage import BucketUnavailableError
 from memory_bucket import MemoryBucket
@@ -46,7 +47,13 @@ class FakeSession:
         self.before_request: Callable[[str], None] = self.requests.append
         self.before_read: Callable[[], None] = lambda: None
         self.collector = PackCollector()
-        self.replica = SimpleNamespace(read=self._read)
+        self.level_met = common_pb2.LEVEL_MET_YES  # Whether all full replicas are up to date.
+        self.replica = SimpleNamespace(
+            read=self._read,
+            applied_index=1,
+            check_contact=lambda _: None,
+            wait_durable=self._wait_durable,
+        )
         self.context = SimpleNamespace(
             stamp_ms=lambda: self.mail.now_ms,
             now_s=lambda: 0.0,
@@ -68,6 +75,9 @@ class FakeSession:
 
     async def _read(self, _consistency: int, *, deadline_s: float) -> None:
         self.before_read()
+
+    async def _wait_durable(self, _index: int, _requirement: Any, *, deadline_s: float) -> int:
+        return self.level_met
 
     async def open_bucket(self) -> OpenBucket:
         bucket = MemoryBucket(self.objects, self.before_request)
@@ -159,6 +169,18 @@ async def test_a_dead_pack_is_deleted_after_the_grace_period(shard: FakeSession)
     await shard.collect_after(collector.PASS_INTERVAL_MS)
     assert shard.list_objects() == shard.list_records() == {kept, new}
     shard.mail.audit()
+
+
+async def test_a_deletion_waits_for_all_full_replicas(shard: FakeSession) -> None:
+    """A replica that does not know of a pack's death would need it after a forced recovery."""
+    old, new = shard.move(0), shard.move(0)
+    shard.level_met = common_pb2.LEVEL_MET_NO
+    with pytest.raises(ColdStepError, match="is down or lags"):
+        await shard.collect_after(DAY_MS)
+    assert shard.list_objects() == shard.list_records() == {old, new}
+    shard.level_met = common_pb2.LEVEL_MET_YES
+    await shard.collect_after(collector.PASS_INTERVAL_MS)
+    assert shard.list_objects() == {new}
 
 
 async def test_a_failed_deletion_keeps_the_record_and_is_repeated(

@@ -52,8 +52,13 @@ async def test_a_recall_survives_a_change_of_leader(tmp_path: Path, witness: boo
         await cluster.recall_all()
         await cluster.drop_local_copies()
         assert all(cluster.list_local_bodies(number) == before for number in full)
-        cluster.advance_clock(2 * cluster.policy.cold_grace_ms)
-        await cluster.settle_until(lambda: not cluster.objects)
+
+        def is_empty() -> bool:
+            # A pass that finds a replica lagging is not repeated until the next one is due.
+            cluster.advance_clock(2 * cluster.policy.cold_grace_ms)
+            return not cluster.objects
+
+        await cluster.settle_until(is_empty)
 
 
 @pytest.mark.slow
