@@ -42,7 +42,7 @@ class FaultyBucket:
         self.rng, self._counts = rng, counts
         self.objects: dict[str, bytes] = {}
         self.fault_rate = 0.0
-        self.is_down = False
+        self.is_down = self.drops_next_upload = False
         self.in_flight: list[Callable[[], object]] = []
         self.faults = 0  # The number of requests so far that did not behave correctly.
         # The objects that a duplicate of a successful upload has created again after their
@@ -133,6 +133,8 @@ class FaultyBucket:
         self._counts["bucket requests"] += 1
         if self.is_down:
             fault = "requests during an outage"
+        elif self.drops_next_upload and DROPPED_UPLOAD in possible:
+            fault, self.drops_next_upload = DROPPED_UPLOAD, False
         elif self.fault_rate and self.rng.random() < self.fault_rate:
             fault = self.rng.choice(possible)
         else:

@@ -176,6 +176,18 @@ MUTANTS = (
     ),
     # ---- forced recovery
     _define(
+        "a pack is deleted before all full replicas know of its death",
+        LOST,
+        "deposed survivor",
+        ("node.cold.objects", "await _wait_for_all_replicas(session)", "pass"),
+    ),
+    _define(
+        "the marker of a forced recovery is not read back",
+        UNSAFE_DELETION,
+        "old majority",
+        ("node.cold.fence", "bucket.get(name)", "pass"),
+    ),
+    _define(
         "a deletion ignores the fence",
         UNSAFE_DELETION,
         "old majority",

@@ -151,6 +151,9 @@ class MessageFactory:
         self._raw[self.count] = raw
         return self.count, raw
 
+    def get_number(self, sha256: bytes) -> int:
+        return self._numbers[sha256]
+
     def get_raw(self, number: int) -> bytes:
         return self._raw[number]
 

@@ -83,6 +83,8 @@ class SimulatedCluster:
         self._witness_logs = WitnessLogs(self)
         self.nodes: dict[int, SimulatedNode] = {}
         self.unreachable: set[int] = set()  # members that are currently unreachable
+        # The leader does not wait for these members, as if they had been replaced.
+        self.given_up: set[int] = set()
         for number in range(1, size + 1):
             self._add(number)
         self.cluster = FakeClusterView(self.nodes[1])
@@ -103,6 +105,18 @@ class SimulatedCluster:
         """Whether the shard has a leader that can reach a majority."""
         participants = [each for each in self.members() if self._is_participating(each)]
         return self.leader is not None and self._is_majority(participants)
+
+    def list_voters_in_contact(self, leader: SimulatedNode) -> frozenset[ReplicaId]:
+        """Return the voters that respond to a node which believes that it leads."""
+        reached = self.members() if leader is self.leader else [leader]
+        return frozenset(e.replica.replica for e in reached if self._is_participating(e))
+
+    def get_match_indexes(self, leader: SimulatedNode) -> dict[ReplicaId, int]:
+        """Return the index up to which each voter is known to have a leader's log."""
+        known = self._witness_logs.match_indexes if leader is self.leader else {}
+        voters = [v for v in self.configuration.voters if get_node_number(v) not in self.given_up]
+        own = {leader.replica.replica: leader.log_end[1]}
+        return {voter: known.get(voter, 0) for voter in voters} | own
 
     def elect(self) -> bool:
         """Elect a node whose log is at least as up to date as a majority's; return success."""
@@ -209,7 +223,8 @@ class SimulatedCluster:
         """Cut off a majority that includes the leader, and return it as a cluster of its own."""
         other = copy.copy(self)
         other.nodes = {each.number: self.nodes.pop(each.number) for each in nodes}
-        other.unreachable, other._witness_logs = set(), WitnessLogs(other)
+        other.unreachable, other.given_up = set(), set()
+        other._witness_logs = WitnessLogs(other)
         other._on_proposed = other._on_applied = lambda *_: None
         for each in nodes:
             each.cluster = other

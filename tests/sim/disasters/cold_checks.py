@@ -14,7 +14,7 @@ from tests.sim.disasters.nodes import GROUP
 from mailraft.node.mailstore.cold import rows
 
 # Deleted mail is purged, collected, repacked and deleted on one day each.
-SETTLE_DAYS_MAX = 8
+SETTLE_DAYS_MAX = 12
 
 
 async def end_faults(history: ColdHistory, rng: Random) -> None:
@@ -44,8 +44,8 @@ async def check_cold_storage(history: ColdHistory, rng: Random) -> None:
     for node in members:
         check_local_bodies(node.store, node.number)
     history.bucket.faults = 0
-    for account, reading in history.account_readings.items():
-        for number in reading.messages:
+    for account, contents in history.timeline.now.accounts.items():
+        for number in contents.messages:
             await history.fetch(rng.choice(members), account, number)
 
 
@@ -67,7 +67,7 @@ def _find_unfinished_work(history: ColdHistory) -> str:
     if problem := get_cold(leader).shard.problem:
         cold_repair.remove_named_marker(history, problem)
         return problem
-    readings = history.account_readings.values()
+    readings = [history.account_readings[account] for account in history.timeline.now.accounts]
     bodies = {position for reading in readings for position in reading.bodies.values()}
     expected = set() if cluster.settings.recall else bodies
     if difference := expected ^ cluster.monitor.locations.keys():

@@ -184,6 +184,7 @@ class ColdCluster(SimulatedCluster):
 
     async def run_background_tasks(self) -> None:
         """Run the maintenance, and the cold storage of every node that believes that it leads."""
+        self.replicate_to_all()
         await self.run_maintenance()
         for node in self.list_full_members():
             if node.serves and not get_cold(node).is_suspended:

@@ -20,10 +20,12 @@ from tests.sim.disasters.timeline import ShardMoment
 
 from mailraft.cluster.backup.restoring.cold_messages import ColdMoveError
 from mailraft.cluster.backup.restoring.replay import RestoredShard
-from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.cold import pack
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.common.interfaces import Entry, EntryKind
+from mailraft.node.engine import keys
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.v1 import common_pb2
@@ -84,7 +86,8 @@ class ColdHistory(DisasterHistory):
             return
         # Reading the accounts is slow, and the next other entry would reveal a change to them.
         clock_ms = read_shard_clock(node.replica.view)
-        self.timeline.add(ShardMoment(entry.index, clock_ms, self.timeline.now.accounts))
+        accounts = self.timeline.now.accounts
+        self.timeline.add(ShardMoment(entry.index, clock_ms, accounts, entry.term))
 
     def _on_delete(self, name: str) -> None:
         requester = self.storage.requester
@@ -114,7 +117,8 @@ class ColdHistory(DisasterHistory):
 
     def check_loss_is_permitted(self, position: Position, name: str) -> None:
         """Check a body that the product could not find again in the bucket."""
-        if any(position in read_positions(self.storage, each) for each in self.bucket.objects):
+        unneeded = self.bucket.objects.keys() - self.cluster.monitor.needed
+        if any(position in read_positions(self.storage, each) for each in unneeded):
             description = f"body {position} is not salvaged, although the bucket has a copy"
             raise GuaranteeViolation(ViolationKind.UNREADABLE, description)
         if any(position in each.deleted for each in self.lost_monitors):
@@ -137,6 +141,17 @@ class ColdHistory(DisasterHistory):
                 raise
             self.counts.cold["backups that the bucket prevented"] += 1
             self.log("a backup fails, because it cannot read the cold bodies")
+
+    def list_purged(self, account: str) -> set[int]:
+        assert self.cluster.leader is not None
+        prefix = account_key_prefix(account)
+        expunged = self.cluster.leader.replica.view.scan(
+            keys.expunged_record(prefix), keys.expunged_record(prefix, keys.INDEX_END)
+        )
+        hashes = (record_pb2.ExpungedRecord.FromString(row).message.sha256 for _, row in expunged)
+        known = {*map(self.message_factory.get_number, hashes)}
+        known.update(self.timeline.now.accounts[account].messages)
+        return self.timeline.collect_all_messages(account) - known
 
     async def restore_all(self, new: SimulatedCluster, fail_at_call: int) -> bool:
         assert isinstance(new, ColdCluster)

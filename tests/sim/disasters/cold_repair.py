@@ -44,7 +44,7 @@ def put_back(history: ColdHistory, names: Iterable[str]) -> None:
     """Restore needed objects as if the bucket kept old versions, so that the history continues."""
     for name in sorted(names):
         history.damaged.discard(name)
-        if name in history.cluster.monitor.needed:
+        if name in history.cluster.monitor.needed or name in history.bucket.objects:
             history.log(f"{describe(name)} is put back")
             history.bucket.objects[name] = history.former_objects[name]
 

@@ -13,7 +13,12 @@ from tests.sim.cold.storage import HOUR_MS
 from tests.sim.disasters import cold_repair, steps
 from tests.sim.disasters.cold_cluster import ColdCluster, SuspendableColdNode, get_cold
 from tests.sim.disasters.cold_history import ColdHistory
-from tests.sim.disasters.history import ACCOUNTS, format_node_names
+from tests.sim.disasters.history import (
+    ACCOUNTS,
+    GuaranteeViolation,
+    ViolationKind,
+    format_node_names,
+)
 from tests.sim.disasters.nodes import SimulatedNode
 
 from mailraft.node.cold.session import LeaderSession
@@ -214,9 +219,10 @@ async def _suspend_leader(
         return False
     history.log(f"n{leader.number} is suspended {'after' if point[1] else 'before'} {point[0]}")
     history.counts.cold[f"{operation} that were suspended"] += 1
-    await rng.choice((_depose, _depose, _depose, _expunge_meanwhile, _interrupt_commit))(
-        history, rng, leader
-    )
+    meanwhile = rng.choice((_depose, _depose, _depose, _expunge_meanwhile, _interrupt_commit))
+    # The model has no place for an unacknowledged call that survives only on a deposed leader.
+    has_uncommitted_calls = leader.log_end[1] > leader.commit
+    await (_expunge_meanwhile if has_uncommitted_calls else meanwhile)(history, rng, leader)
     if rng.random() < 0.7:
         await _resume(history, cold)
     return True
@@ -249,14 +255,16 @@ async def _expunge_meanwhile(history: ColdHistory, rng: Random, _leader: Simulat
     await _let_days_pass(history, rng, 2)
 
 
-async def _interrupt_commit(history: ColdHistory, rng: Random, leader: SimulatedNode) -> None:
+async def _interrupt_commit(
+    history: ColdHistory, rng: Random, leader: SimulatedNode, *, heals: bool = True
+) -> None:
     """Let the leader continue without a majority, so that its next entries may be replaced."""
     cluster = history.cluster
     cluster.unreachable = {each.number for each in cluster.members() if each is not leader}
     history.log(f"n{leader.number} is isolated")
     await _resume(history, get_cold(leader))
     history.counts.cold["leaders that were isolated in a step"] += 1
-    cluster.unreachable = rng.choice(({leader.number}, set()))
+    cluster.unreachable = set() if heals and rng.random() < 0.5 else {leader.number}
     history.elect()
 
 
@@ -274,14 +282,20 @@ async def heal_all(history: ColdHistory, rng: Random) -> bool:
     for cluster in filter(None, (history.cluster, history.old_majority)):
         for node in list(cluster.nodes.values()):
             await _resume(history, get_cold(node))
-    return await steps.heal_all(history, rng)
+    has_healed = await steps.heal_all(history, rng)
+    if history.cluster.leader is None:
+        history.elect()
+    return has_healed
 
 
 # ---- forced recoveries ---------------------------------------------------------------------------
 
 
 async def recover_stale_replica(history: ColdHistory, rng: Random) -> bool:
-    """Force a replica that has lagged for so long that its packs were repacked and deleted."""
+    """Force a replica that has lagged for days.
+
+    If the shard had stopped waiting for it, its packs were repacked and deleted meanwhile.
+    """
     survivor = await _choose_survivor(history, rng)
     if survivor is None:
         return False
@@ -296,16 +310,50 @@ async def recover_stale_replica(history: ColdHistory, rng: Random) -> bool:
         history.clock.advance_ms(HOUR_MS)
         await get_cold(leader).run_until(lambda name, _: name == "put_if")
     cluster.unreachable = {survivor.number}
-    history.log(f"n{survivor.number} is unreachable")
+    cluster.given_up = {survivor.number} if rng.random() < 0.8 else set()
+    history.log(f"n{survivor.number} is {'given up' if cluster.given_up else 'unreachable'}")
     await _resume(history, get_cold(leader))
     await _expunge_some(history, rng)
     await _let_days_pass(history, rng, 3)
-    await steps.destroy_and_recover(history, _list_others(history, survivor), rng)
+    is_complete, cluster.given_up = not cluster.given_up, set()
+    await _recover_from(history, survivor, rng, is_complete=is_complete)
     await _let_days_pass(history, rng, rng.choice((0, 2)))
     await read_messages(history, rng)
     if rng.random() < 0.5:
         await cold_repair.repair_packs(history)
     return True
+
+
+async def recover_deposed_leader(history: ColdHistory, rng: Random) -> bool:
+    """Force a leader that was cut off for days, with an uncommitted move at the end of its log."""
+    await heal_all(history, rng)
+    cluster, leader = history.cluster, history.cluster.leader
+    if leader is None or not await steps.is_intact(history):
+        return False
+    set_recall(history, cluster, is_recalling=False)
+    await steps.deliver_to_random_account(history, rng)
+    for _ in range(2):
+        history.clock.advance_ms(DAY_MS)
+        if await get_cold(leader).run_until(lambda name, _: name == "verify_pack"):
+            break
+    else:
+        return False
+    await _interrupt_commit(history, rng, leader, heals=False)
+    await _let_days_pass(history, rng, 2)
+    await _recover_from(history, leader, rng, is_complete=True)
+    return True
+
+
+async def _recover_from(
+    history: ColdHistory, survivor: SimulatedNode, rng: Random, *, is_complete: bool
+) -> None:
+    """Destroy all other nodes. With `is_complete`, the bucket must have the survivor's packs."""
+    await steps.destroy_and_recover(history, _list_others(history, survivor), rng)
+    missing = history.list_lost_packs()
+    # The packs that an earlier recovery has lost may still be missing.
+    if is_complete and missing and len(history.lost_monitors) == 1:
+        description = f"n{survivor.number} needs {describe(min(missing))}, which was deleted"
+        raise GuaranteeViolation(ViolationKind.LOST, description, 1)
 
 
 async def recover_beside_majority(history: ColdHistory, rng: Random) -> bool:
@@ -316,10 +364,13 @@ async def recover_beside_majority(history: ColdHistory, rng: Random) -> bool:
     old = history.old_majority = history.cluster.split_off(_list_others(history, survivor))
     history.log(f"the operator wrongly gives up {format_node_names(old.members())}")
     history.counts.cold["old majorities that ran on"] += 1
+    old.replace(survivor, witness=False)  # Otherwise it would wait for the survivor.
     history.elect()
     await history.recover()
     history.cluster.grow(2, witness=history.uses_witness)
+    history.bucket.drops_next_upload = rng.random() < 0.3  # This hits the marker.
     await work(history, rng)
+    history.bucket.drops_next_upload = False
     if rng.random() < 0.5:
         set_recall(history, old, is_recalling=True)
     else:
@@ -352,6 +403,7 @@ EVENTS: Final[Mapping[str, ColdStep]] = {
     "suspended upload": suspend_upload,
     "suspended deletion": suspend_deletion,
     "stale survivor": recover_stale_replica,
+    "deposed survivor": recover_deposed_leader,
     "old majority": recover_beside_majority,
 }
 WORK: Final = "background work"

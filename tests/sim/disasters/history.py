@@ -192,7 +192,7 @@ class DisasterHistory:
         before, actual = self.timeline.now, self._read_accounts(live)
         client_call = self._calls_by_entry.get((entry.index, entry.term))
         clock_ms = read_shard_clock(live.view)
-        self.timeline.add(ShardMoment(entry.index, clock_ms, actual))
+        self.timeline.add(ShardMoment(entry.index, clock_ms, actual, entry.term))
         if client_call is not None:
             was = before.accounts.get(client_call.account, AccountModel())
             expected = {**before.accounts, client_call.account: client_call.change(was, clock_ms)}
@@ -240,6 +240,10 @@ class DisasterHistory:
         """Return a context that ends a backup quietly if a fault of the bucket prevents it."""
         return nullcontext()
 
+    def list_purged(self, account: str) -> set[int]:
+        """Return the messages that an account once had, and that can no longer be undeleted."""
+        return set()  # No maintenance runs in a history without a bucket.
+
     async def begin(self) -> None:
         """Start the cluster and create the accounts."""
         self.cluster = self.create_cluster(
@@ -280,11 +284,11 @@ class DisasterHistory:
             raise GuaranteeViolation(
                 ViolationKind.LOST,
                 description,
-                len(collect_message_numbers(self.timeline.get_at_index(best[1]).accounts)),
+                len(collect_message_numbers(self.timeline.get_at_log_end(*best).accounts)),
             )
         if is_witness(lost.survivor.replica_id):
             raise GuaranteeViolation(ViolationKind.LOST, "recovery would continue from a witness")
-        if not set(ACCOUNTS) <= self.timeline.get_at_index(best[1]).accounts.keys():
+        if not set(ACCOUNTS) <= self.timeline.get_at_log_end(*best).accounts.keys():
             self.log("the only remaining replica is from before the accounts were created")
             raise ShardDestroyedError
         source = lost.leading_witness if lost.witness_span else lost.survivor
@@ -296,7 +300,7 @@ class DisasterHistory:
         node = await force(self.cluster, lost)
         self.log(f"the operator forces n{node.number}, whose log ends at index {chosen[1]}")
         before = self.timeline.now
-        kept, surviving = self.timeline.get_at_index(best[1]), self.timeline.get_at_index(chosen[1])
+        kept, surviving = self.timeline.get_at_log_end(*best), self.timeline.get_at_log_end(*chosen)
         self.counts.allowed_losses += len(
             collect_message_numbers(before.accounts) - collect_message_numbers(kept.accounts)
         )

@@ -273,10 +273,10 @@ class FakeRaftHost:
         return now_s() - (SILENT_S if self._node.cluster.leader is None else 0.0)
 
     def in_contact(self, _group: GroupId) -> frozenset[ReplicaId]:
-        return frozenset()
+        return self._node.cluster.list_voters_in_contact(self._node)
 
     def match_indexes(self, _group: GroupId) -> Mapping[ReplicaId, int]:
-        return {}
+        return self._node.cluster.get_match_indexes(self._node)
 
 
 class FakeRuntime:

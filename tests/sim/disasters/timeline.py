@@ -17,6 +17,7 @@ class ShardMoment:
     index: int
     clock_ms: int
     accounts: Accounts
+    term: int = 0
 
 
 class ShardTimeline:
@@ -32,9 +33,12 @@ class ShardTimeline:
     def add(self, moment: ShardMoment) -> None:
         self.histories[-1].append(moment)
 
-    def get_at_index(self, index: int) -> ShardMoment:
-        """Return the state of the newest history at a log index."""
-        return [each for each in self.histories[-1] if each.index <= index][-1]
+    def get_at_log_end(self, term: int, index: int) -> ShardMoment:
+        """Return the last state of the newest history that a log with this end contains.
+
+        The log of a deposed leader lacks the entries of later terms, whatever their indexes.
+        """
+        return [e for e in self.histories[-1] if e.index <= index and e.term <= term][-1]
 
     def branch_after(self, moment: ShardMoment) -> None:
         history = self.histories[-1]
