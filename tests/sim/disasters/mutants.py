@@ -266,7 +266,7 @@ WITNESS_MUTANTS = (
         ViolationKind.LOST,
         "loss during repair",
         "cluster.ops.recovery",
-        "return self.leading_witness is not None and self.witness_span is None",
+        "return is_ahead or bool(self.damaged_witness)",
         "return False",
     ),
     _witness_mutant(
