@@ -40,6 +40,11 @@ class ReplicaDisk:
     row_bytes: float
     index_bytes: float
 
+    @property
+    def mail_bytes(self) -> float:
+        """The part that grows with the mail, unlike the logs, whose size is bounded."""
+        return self.body_bytes + self.row_bytes + self.index_bytes
+
 
 def measure_directories(cluster: LocalCluster, pattern: str = "*") -> float:
     """Return the mean allocated size of the full nodes' files that match a pattern, in bytes."""

@@ -85,9 +85,6 @@ def _format_space(mixed: StorageResult, text: StorageResult) -> list[str]:
         ]
         return [label, *cells]
 
-    def measure_rest(_: StorageResult, disk: ReplicaDisk) -> float:
-        return disk.total_bytes - disk.body_bytes - disk.row_bytes - disk.index_bytes
-
     return figures.table(
         ["bytes per byte of mail", "with attachments, local", "cold", "text only, local", "cold"],
         [
@@ -95,9 +92,9 @@ def _format_space(mixed: StorageResult, text: StorageResult) -> list[str]:
             format_row("rows", lambda result, _: result.hot.row_bytes),
             format_row("summaries", lambda result, disk: disk.row_bytes - result.hot.row_bytes),
             format_row("search index", lambda _, disk: disk.index_bytes),
-            format_row("Raft log and other files", measure_rest),
-            format_row("**disk of one replica**", lambda _, disk: disk.total_bytes),
-            format_row("the same with write-ahead logs", lambda _, disk: disk.running_bytes),
+            format_row("**sum, on each replica**", lambda _, disk: disk.mail_bytes),
+            format_row("data directory after a restart", lambda _, disk: disk.total_bytes),
+            format_row("data directory before the restart", lambda _, disk: disk.running_bytes),
             format_row("**bucket**", lambda each, disk: each.bucket_bytes * (disk is each.cold)),
         ],
     )

@@ -34,7 +34,7 @@ from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 
 MB = 1_000_000
 MEGABYTES, QUICK_MEGABYTES = 5_000, 40
-TEXT_SHARE = 0.01  # The size of the run without attachments, relative to the main run.
+TEXT_BYTES = 15 * MB  # The run without attachments stores the corpus about once.
 MIXED_OPTIONS = LocalOptions(nodes=2, witnesses=1, shards=8, imap_port=0)
 TEXT_OPTIONS = LocalOptions(nodes=1, shards=1)
 CLIENT_DEADLINE_S, MOVE_DEADLINE_S = 120.0, 1_800.0
@@ -165,14 +165,14 @@ async def _wait_until_readable(client: AsyncClient, mix: MailMix, message: Store
             await asyncio.sleep(control.POLL_INTERVAL_S)
 
 
-async def _measure_text(directory: Path, server: SeaweedFs, size_bytes: int) -> StorageResult:
+async def _measure_text(directory: Path, server: SeaweedFs) -> StorageResult:
     mix = MailMix(has_attachments=False)
     async with (
         _start_cluster(directory, TEXT_OPTIONS) as cluster,
         cluster.client(deadline_s=CLIENT_DEADLINE_S) as client,
     ):
         # Each account gets about as many messages as in the main run.
-        messages = await mail.fill(client, mix, size_bytes, mail.ACCOUNTS[:30])
+        messages = await mail.fill(client, mix, TEXT_BYTES, mail.ACCOUNTS[:10])
         storage = await _measure_storage(cluster, server, messages)
         await mail.verify_all(client, mix, messages)
     return storage
@@ -195,8 +195,7 @@ def main(arguments: Sequence[str]) -> int:
     ):
         mixed = asyncio.run(_measure_mixed(Path(name, "mixed"), server, megabytes * MB))
         report("starting the run without attachments")
-        text_bytes = int(TEXT_SHARE * megabytes * MB)
-        text = asyncio.run(_measure_text(Path(name, "text"), server, text_bytes))
+        text = asyncio.run(_measure_text(Path(name, "text"), server))
     lines = [figures.format_provenance("make bench NAME=cold"), *format_results(mixed, text)]
     print(*lines, sep="\n")
     if megabytes >= MEGABYTES:
