@@ -11,7 +11,7 @@ from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import read_levels, validate
-from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.base import ColdStorageHost, HandlerCall
 from mailraft.node.services.mime import parts as mime
 from mailraft.node.services.reading import blob_source, line_ends
 from mailraft.node.services.writing.content import INLINE_MAX_BYTES
@@ -47,7 +47,7 @@ class StructureService:
             served=reading.served,
             blob_id=tokens.format_blob_id(row.index, row.ordinal),
         )
-        if call.node.cold_reader.is_configured:
+        if isinstance(call.node, ColdStorageHost) and call.node.cold_reader.is_configured:
             response.cold = cold_rows.read_body(reading.view, row.index, row.ordinal) is not None
         key = reading.replica.group, row.index, row.ordinal
         serialized = self._cache.get(key)
