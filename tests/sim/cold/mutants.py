@@ -18,7 +18,7 @@ from tests.sim.histories import draw_plan
 from tests.sim.watch import PropertyError
 from tests.support.mutated import mutated
 
-SEEDS_MAX = 60
+SEEDS_MAX = 100
 Change = tuple[str, str, str]  # A module below mailraft, a part of its text, and the replacement.
 
 
@@ -51,6 +51,7 @@ _NO_READ_BACK = (
     "await run(pack.verify_pack, opened.keys, name, data, header, entries)",
     "0",
 )
+_NO_WAIT_FOR_REPLICAS = "node.cold.objects", "await _wait_for_all_replicas(session)", "pass"
 _NO_SEALING = _COLLECTOR, "await _seal_interrupted(session, page, now_ms)", "pass"
 
 MUTANTS = (
@@ -153,6 +154,7 @@ MUTANTS = (
         "suspended upload",
         ("node.cold.objects", _LINEARIZABLE_READ, _LOCAL_READ),
         ("node.repair.pack_check", _LINEARIZABLE_READ, _LOCAL_READ),
+        _NO_WAIT_FOR_REPLICAS,  # A leader that is cut off also fails this check.
     ),
     # ---- recalling
     _define(
@@ -179,7 +181,7 @@ MUTANTS = (
         "a pack is deleted before all full replicas know of its death",
         LOST,
         "deposed survivor",
-        ("node.cold.objects", "await _wait_for_all_replicas(session)", "pass"),
+        _NO_WAIT_FOR_REPLICAS,
     ),
     _define(
         "the marker of a forced recovery is not read back",

@@ -229,14 +229,18 @@ async def _suspend_leader(
 
 
 async def _depose(history: ColdHistory, rng: Random, leader: SimulatedNode) -> None:
-    """Let another node lead for days. The suspended node does not learn of it, or leads again."""
+    """Let another node lead for days. The suspended step may resume on a leader of a later term."""
     cluster = history.cluster
     cluster.unreachable = {leader.number}
     history.elect()
+    if rng.random() < 0.6:
+        # Only its thread stays suspended. While the replica is cut off, no pack is deleted.
+        cluster.unreachable.clear()
+        cluster.replicate_to_all()
     await _expunge_some(history, rng)
     await _let_days_pass(history, rng, rng.choice((1, 2, 2, 3)))
     await read_messages(history, rng)
-    if cluster.leader is not leader:
+    if leader.number in cluster.unreachable:
         # An operator's request to drop unknown packs may have begun before the suspension too.
         with suppress(errors.UnavailableError, errors.DataLossError, BucketError):
             session = LeaderSession(get_cold(leader).context, leader.replica)
