@@ -187,7 +187,7 @@ def main(arguments: Sequence[str]) -> int:
     if megabytes < QUICK_MEGABYTES:
         parser.error(f"--megabytes must be at least {QUICK_MEGABYTES}")
     if find_weed() is None:
-        parser.error("SeaweedFS is not installed: put weed on PATH, or set MAILRAFT_WEED")
+        parser.error("SeaweedFS is not installed: put weed on PATH, or set WEED")
     with (
         tempfile.TemporaryDirectory(prefix="mailraft-bench-") as name,
         pytest.MonkeyPatch.context() as environment,

@@ -123,7 +123,7 @@ class SeaweedFs:
 
 def find_weed() -> str | None:
     """Return the path of the SeaweedFS program, or None if it is not installed."""
-    return os.environ.get("MAILRAFT_WEED") or shutil.which("weed") or shutil.which(INSTALLED)
+    return os.environ.get("WEED") or shutil.which("weed") or shutil.which(INSTALLED)
 
 
 @contextmanager
@@ -131,7 +131,7 @@ def run_seaweedfs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
     """Run a server and point the AWS environment at it, or skip the test if there is none."""
     program = find_weed()
     if program is None:
-        pytest.skip("SeaweedFS is not installed: put weed on PATH, or set MAILRAFT_WEED")
+        pytest.skip("SeaweedFS is not installed: put weed on PATH, or set WEED")
     server = SeaweedFs(program, directory)
     use_endpoint(monkeypatch, server.port)
     try:
