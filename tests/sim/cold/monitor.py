@@ -40,7 +40,14 @@ class PackMonitor:
         monitor = copy.copy(self)
         monitor.locations, monitor.recalled, monitor.deleted = _read_locations(view), set(), set()
         dead = {record.name for _, record in rows.scan_packs(view) if record.dead_ms}
-        monitor._unneeded_ms = {k: v for k, v in self._unneeded_ms.items() if k in dead}
+        # The shard clock never decreases, so a later time than the survivor's is that of a lost
+        # entry. The lost entries may have filled and emptied a pack that the survivor saw as open.
+        clock_ms = read_shard_clock(view)
+        monitor._unneeded_ms = {
+            name: min(time_ms, clock_ms)
+            for name, time_ms in self._unneeded_ms.items()
+            if name in dead
+        }
         return monitor
 
     def on_applied(self, view: View, index: int, full_nodes: Iterable[int]) -> None:
