@@ -19,7 +19,7 @@ from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.engine import keys
 
 DEADLINE_S = 900.0
-# The nodes look for reclaimable space at intervals, so a pause this long does not mean the end.
+# The nodes check for reclaimable space periodically, so a pause this long does not mean the end.
 RECLAIM_PAUSE_S = 150.0
 RECLAIMED_SHARE = 0.99
 POLL_INTERVAL_S = 2.0

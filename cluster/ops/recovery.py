@@ -393,7 +393,7 @@ class ForcedRecovery:
         hint = "choose another copy with --copy"
         if request.HasField("witness"):
             timeout_s += WITNESS_S_MAX
-            hint += f", or give up the witness's entries with --discard-witness-log s{lost.group}"
+            hint += f", or discard the witness's entries with --discard-witness-log s{lost.group}"
         stub = recovery_service_pb2_grpc.RecoveryServiceStub(self._nodes.channel(node))
         try:
             response: pb.ForceResponse = await stub.Force(request, timeout=timeout_s)

@@ -23,7 +23,7 @@ RESERVE_FACTOR = 2
 
 
 class DiskCheck:
-    """Asks nodes for their free disk space. They are assumed to have this node's reserve."""
+    """Queries the free disk space of nodes, which are assumed to have this node's reserve."""
 
     def __init__(self, view: ClusterView, channels: ChannelCache, reserve: DiskReserve) -> None:
         self._view, self._channels, self._reserve = view, channels, reserve

@@ -37,7 +37,7 @@ SUCCESS_S, FAILURE_S = 30.0, 2.0
 PEER_TIMEOUT_S = 10.0
 _TOKEN_BYTES = 16
 
-# This function asks the node with the given number to read this node's probe object.
+# This function makes the node with the given number read this node's probe object.
 AskPeer = Callable[[int], Awaitable[pb.ReadProbeResponse]]
 
 

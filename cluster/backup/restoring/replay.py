@@ -200,7 +200,7 @@ def _load(
 ) -> RestoredShard:
     group = base.group
     engine.create_group(group, _REPLICA, _SINGLE_VOTER)
-    # The state says that cold bodies have no local copy, but the restore has no other.
+    # In the state, cold bodies have no local copy, but the restore has no other.
     engine.keep_bodies(group)
     generation = engine.reserve_generation(group)
     engine.flush()

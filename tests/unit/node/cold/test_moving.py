@@ -207,7 +207,7 @@ async def test_the_log_is_kept_for_a_backup_stream(cluster: ColdCluster) -> None
 
 @pytest.mark.slow
 async def test_the_disk_space_is_reclaimed(cluster: ColdCluster) -> None:
-    """The log, the blob files and the write-ahead log all give up the moved bodies."""
+    """The log, the blob files and the write-ahead log all release the moved bodies."""
     rng = Random(1)
     await cluster.mail.create_account("alice")
     for _ in range(6):

@@ -48,7 +48,7 @@ def test_a_log_within_its_limits_stays() -> None:
 
 
 def test_released_entries_are_compacted_unless_they_are_still_needed() -> None:
-    """A small log gives up released entries that are applied and on every connected follower."""
+    """A small log drops released entries that are applied and on every connected follower."""
     sizes = make_log(100, 10)
     assert through(sizes, 101, released=60) == 60
     assert through(sizes, 101, released=60, applied=50) == 50
