@@ -41,6 +41,12 @@ class PackReader:
     def is_postponed(self, pack_id: bytes, now_ms: int) -> bool:
         return pack_id in self._failures and now_ms < self._failures[pack_id][0]
 
+    def list_failed_packs(self) -> list[bytes]:
+        return list(self._failures)
+
+    def forget_failure(self, pack_id: bytes) -> None:
+        self._failures.pop(pack_id, None)
+
     def find_problem(self, session: LeaderSession) -> str:
         """Describe a pack that could not be read and is still needed, or return ""."""
         while self._failures:
@@ -58,7 +64,7 @@ class PackReader:
         if record is None or not locations:
             return []
         run, opened = session.context.run_in_thread, await session.open_bucket()
-        self._failures.pop(pack_id, None)
+        self.forget_failure(pack_id)
         try:
             data = (await run(opened.bucket.get, record.name)).data
         except ObjectMissingError:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 
 from mailraft.node.cold import pack_writer
-from mailraft.node.cold.pack_reader import PackReader
+from mailraft.node.cold.collector import needs_repack
+from mailraft.node.cold.pack_reader import SCAN_ROWS, PackReader
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.mailstore.cold import rows
 from mailraft.wire.object_storage import BucketError
@@ -26,6 +28,7 @@ class Repacker:
 
     async def step(self, session: LeaderSession) -> bool:
         """Write at most one pack, and return whether another step has work to do at once."""
+        await self._forget_obsolete_failures(session)
         if not self._queue:
             self._queue.extend(self._take_candidates())
         sources = self._select_sources(session)
@@ -46,6 +49,24 @@ class Repacker:
             outgoing.sort(key=lambda each: (each.body.log_index, each.body.ordinal))
             await pack_writer.write_pack(session, outgoing, "repack")
         return True
+
+    async def _forget_obsolete_failures(self, session: LeaderSession) -> None:
+        """Stop reporting the failed reads of packs that need no repacking.
+
+        Such a failure remains after a recall was stopped or a missing key was installed. No later
+        read would clear it, and it delays no work. The scrub reports lasting damage.
+        """
+        failed = self._reader.list_failed_packs()
+        if not failed:
+            return
+        key_id = (await session.open_bucket()).keys.current.id
+        now_ms = session.context.stamp_ms()
+        for number, pack_id in enumerate(failed, 1):
+            record = rows.read_pack(session.view, pack_id)
+            if record is None or not needs_repack(record, session.settings, key_id, now_ms):
+                self._reader.forget_failure(pack_id)
+            if not number % SCAN_ROWS:
+                await asyncio.sleep(0)
 
     def _select_sources(self, session: LeaderSession) -> list[bytes]:
         """Remove packs from the queue for as long as their live bodies fit into one pack."""

@@ -134,6 +134,30 @@ async def test_a_recall_saves_what_it_can_from_a_faulty_bucket(cluster: ColdClus
     assert await cluster.list_mail() == before
 
 
+@pytest.mark.parametrize("needs_repack", [False, True])
+async def test_a_failed_read_is_reported_only_while_it_delays_work(
+    cluster: ColdCluster, needs_repack: bool
+) -> None:
+    """After a recall is stopped, only a repack would read the pack again and clear the problem."""
+    await cluster.add_mail(2)
+    await cluster.move_all()
+    [name] = intact = dict(cluster.objects)
+    del cluster.objects[name]
+    cluster.policy.cold_after_ms, cluster.policy.cold_recall = 0, True
+    await cluster.settle()
+    assert f"{name} is missing" in cluster.shard.problem
+    cluster.objects.update(intact)
+    if needs_repack:
+        keys = KeyRing((*cluster.keys.keys, EncryptionKey.generate()))
+        cluster.key_file.write_bytes(keys.encode())
+    cluster.policy.cold_recall = False
+    await cluster.settle()
+    assert (name in cluster.shard.problem) == needs_repack
+    cluster.advance_clock(pack_reader.RETRY_AFTER_MS)
+    await delete_dead_packs(cluster)
+    assert not cluster.shard.problem
+
+
 async def test_an_object_that_the_bucket_refuses_blocks_no_other(cluster: ColdCluster) -> None:
     """A lifecycle rule may have archived one pack. Its error stays visible."""
     await cluster.add_mail(3, size_bytes=5_000)
