@@ -120,6 +120,10 @@ async def _run(history: DisasterHistory, plan: HistoryPlan) -> None:
     if isinstance(history, ColdHistory):
         await cold_checks.end_faults(history, rng)
     await steps.heal_all(history, rng)
+    leader = history.cluster.leader
+    if leader is not None and leader.commit < leader.log_end[1]:
+        # A partition has ended without an election, and the model has no heartbeats that commit.
+        history.elect()
     await history.end()
     if isinstance(history, ColdHistory):
         await cold_checks.check_cold_storage(history, rng)

@@ -124,10 +124,10 @@ def _require_leader(history: DisasterHistory) -> None:
 
 def check_disks_are_reclaimed(history: DisasterHistory) -> None:
     """Check that every repair has finished, and that the witness has discarded its whole log."""
-    # The model has no heartbeats. An election commits the pending entries instead, and a further
-    # round reports the progress of the full voters to the witness.
-    history.elect()
-    history.cluster.replicate_to_all()
+    # These rounds stand for heartbeats. The first reports the full voters' progress to the leader,
+    # and the second reports it to the witness.
+    for _ in range(2):
+        history.cluster.replicate_to_all()
     for node in history.cluster.members():
         base, last = node.store.log_range(GROUP)
         bodies = len(list(node.store._backend.scan(keys.BODY, b"", b"\xff" * 32)))
