@@ -11,7 +11,7 @@ from importlib import import_module
 
 BENCHES = {
     "bulk": ("bulk", "delivery latency during another client's bulk operations (10 minutes)"),
-    "cold": ("cold.run", "move 5 GB of mail to SeaweedFS, with kills (about 20 minutes)"),
+    "cold": ("cold.run", "move 5 GB of mail to SeaweedFS, with kills (about 30 minutes)"),
     "compare": ("compare.run", "compare with etcd, PostgreSQL, NATS and Dovecot (50 minutes)"),
     "failover": ("failover", "time from killing a leader to the next write, 20 times"),
     "imap": ("imap.beside_dovecot", "IMAP commands on 10,000 messages, compared with Dovecot"),
