@@ -164,6 +164,9 @@ class Progress:
     awaits_snapshot: bool = False  # The next entry that the follower needs has been compacted.
     # The same condition as seen by a witness, which has no snapshot and keeps probing instead.
     is_behind_witness: bool = False
+    # A snapshot proves nothing about the leader's log, so a rejoining follower needs an append
+    # after it, even if the acknowledgement of the snapshot has ended the probe.
+    needs_append: bool = False
 
     def reset(self) -> None:
         self.probing, self.waiting_since, self.awaits_snapshot = True, None, False
@@ -171,6 +174,7 @@ class Progress:
         self.in_flight_bytes = 0
 
     def on_sent(self, last_index: int, size_bytes: int) -> None:
+        self.needs_append = False
         self.in_flight.append((last_index, size_bytes))
         self.in_flight_bytes += size_bytes
         if self.waiting_since is None:
@@ -448,7 +452,7 @@ class ProgressTracker:
             if progress.probing:
                 return
         if (
-            progress.probing or self._should_send_commit(node, progress)
+            progress.probing or progress.needs_append or self._should_send_commit(node, progress)
         ) and progress.waiting_since is None:
             self._send_append(node, progress, [])
 

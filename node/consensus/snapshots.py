@@ -78,6 +78,7 @@ class Snapshots:
         """Probe a follower's log after a snapshot transfer to it has succeeded or failed."""
         if self._outgoing.pop(RaftNode(replica), None) is not None:
             self._followers.probe(RaftNode(replica))
+            self._followers.progress(RaftNode(replica)).needs_append = True
 
     # ---- follower: installing a snapshot ---------------------------------------------------------
 
