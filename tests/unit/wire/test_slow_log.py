@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -112,17 +114,19 @@ async def test_event_loop_stall_is_reported(
     nodes: ThreeNodes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If other work blocks the event loop during the flush, the reason is "stall"."""
-    loop, store = asyncio.get_running_loop(), nodes.store(nodes.leader)
-    flush = store.flush
+    loop, is_first = asyncio.get_running_loop(), threading.Lock()
 
-    def hold_loop() -> int:
-        monkeypatch.setattr(store, "flush", flush)
-        loop.call_soon_threadsafe(time.sleep, SLOW_S)
+    def hold_loop(flush: Callable[[], int]) -> int:
+        if is_first.acquire(blocking=False):
+            loop.call_soon_threadsafe(time.sleep, SLOW_S)
         return flush()
 
-    result = await collect_reasons(
-        nodes, caplog, lambda: monkeypatch.setattr(store, "flush", hold_loop)
-    )
+    def slow_down() -> None:
+        # The followers alone can commit the write, so the leader's flush may come too late.
+        for store in map(nodes.store, (1, 2, 3)):
+            monkeypatch.setattr(store, "flush", partial(hold_loop, store.flush))
+
+    result = await collect_reasons(nodes, caplog, slow_down)
     assert result[:1] == [slow_log.STALL]  # Lines for retries may follow.
 
 
