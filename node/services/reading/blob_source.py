@@ -167,11 +167,11 @@ def decompress(replica: Replica, row: queries.BodyRow, stored: bytes) -> bytes:
 
 
 def blob_corrupt_error(
-    replica: Replica, row: queries.BodyRow, cause: str, place: str = "on this replica"
+    replica: Replica, row: queries.BodyRow, cause: str, location: str = "on this replica"
 ) -> errors.BlobCorruptError:
     blob_id = tokens.format_blob_id(row.index, row.ordinal)
     return errors.BlobCorruptError(
-        f"blob {blob_id} is corrupt {place}: {cause}",
+        f"blob {blob_id} is corrupt {location}: {cause}",
         detail=error_pb2.BlobCorrupt(blob_id=blob_id, replica_ids=[replica.replica]),
     )
 

@@ -46,9 +46,9 @@ class FaultyBucket:
         self.in_flight: list[Callable[[], object]] = []
         self.faults = 0  # The number of requests so far that did not behave correctly.
         # The objects that a duplicate of a successful upload has created again after their
-        # deletion. The collector does not look for them (docs/decisions/0043).
+        # deletion. The collector does not scan for them (docs/decisions/0043).
         self.recreated: set[str] = set()
-        # This is called with the name of each object that a client asks to delete.
+        # This is called with the name of each object in a delete request.
         self.on_delete: Callable[[str], None] = lambda _: None
         self._server = MemoryBucket(self.objects)
 

@@ -30,14 +30,14 @@ class ProbedNodes:
     def __init__(self) -> None:
         self.now_s, self.bucket = 0.0, MemoryBucket({})
         self.access = dict.fromkeys((2, 4), (self.bucket, KEYS))
-        self.asked: list[int] = []
+        self.queried: list[int] = []
         self.last_objects: dict[str, bytes] = {}
         peers = [Peer(number, f"n{number}", "") for number in range(1, 5)]
         view: Any = SimpleNamespace(cluster_id="c", node=1, peers=lambda: peers)
         self._readiness = Readiness(view, self._ask_peer, lambda: self.now_s)
 
     async def _ask_peer(self, node: int) -> pb.ReadProbeResponse:
-        self.asked.append(node)
+        self.queried.append(node)
         self.last_objects = dict(self.bucket.objects)
         return read_probe(*self.access[node], get_probe_name("c", 1))
 
@@ -53,7 +53,7 @@ async def test_learners_are_checked_but_witnesses_are_not() -> None:
     nodes.access[4] = nodes.access[2]
     nodes.now_s += FAILURE_S
     assert not await nodes.find_problem()
-    assert sorted(nodes.asked) == [2, 4, 4]
+    assert sorted(nodes.queried) == [2, 4, 4]
     assert not nodes.bucket.objects
 
 
