@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, TypeVar
 from bench import figures
 from bench.harness import Workload, local_cluster, percentile, run
 from mailraft.client import AsyncClient, MailboxRole, MessageView
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.metrics import scrape_all
 from mailraft.v1 import common_pb2, search_pb2
 from mailraft.wire import errors, limits

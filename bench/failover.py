@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from bench.harness import local_cluster, percentile
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 SHARD = 1
 SHARDS = 4

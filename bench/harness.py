@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import psutil  # type: ignore[import-untyped]
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+    from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 else:
     # This module also runs under older releases, which have only this import name.
     from mailraft.cluster.local import LocalCluster, LocalOptions

@@ -21,7 +21,7 @@ from bench.bulk import DEADLINE_S, REPEAT_S, LatencyProbe
 from bench.compare import message_source
 from bench.harness import local_cluster
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 POLL_S = 0.5
 HEADS = ("import", "duration, s", "messages/s", "peak memory, MiB")

@@ -19,7 +19,7 @@ from typing import Final
 
 from bench.harness import MIB, local_cluster, memory_mib
 from mailraft.client import AsyncClient, NewMessage
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.wire import limits
 
 MESSAGES: Final = 10

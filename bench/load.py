@@ -23,8 +23,8 @@ from typing import IO
 from bench import figures
 from bench.harness import local_cluster
 from mailraft.client import Consistency
-from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.cluster.ops.local.ports import choose
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.local.ports import choose
 
 LOCUSTFILE = Path(__file__).with_name("locustfile.py")
 RECORDED_REQUESTS = 1_000_000  # Only runs of at least this size update docs/figures.md.

@@ -13,11 +13,11 @@ from pathlib import Path
 from bench import figures
 from bench.imap.client import PASSWORD
 from bench.imap.probe import ProbedGateway, probed_gateway
+from mailraft.accounts.uidls.saved_uidls import SavedUidl, save_uidls
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.gateway.pop3.saved_uidls import SavedUidl, save_uidls
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.passwords import hashes as passwords
 from mailraft.v1 import common_pb2
-from mailraft.wire import passwords
 
 ACCOUNT = "alice"
 APPENDED, COPIED = 250, 1_000  # These are the messages per call.

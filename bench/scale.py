@@ -28,7 +28,7 @@ from bench.harness import (
 )
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.client.options import MessageOrder, MessageView
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 KIB = 1024
 ACCOUNTS = 256

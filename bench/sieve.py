@@ -27,9 +27,9 @@ from bench.compare.other_tree import OtherTree
 from bench.harness import cpu_s
 from bench.imap.client import PASSWORD, RawImapClient
 from bench.pairing import divide, format_ratio, order_for_round, parse_rounds
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient
-from mailraft.gateway.filtering.scripts import AccountScripts
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 
 ACCOUNTS, CONNECTIONS, RULES = 32, 32, 50
 ROUNDS, SLICE_S = 8, 2.0

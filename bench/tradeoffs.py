@@ -24,7 +24,7 @@ from tests.system.faults.network import ProxiedCluster, both_ways
 from bench import figures
 from bench.harness import Workload, percentile, run
 from mailraft.client import Ack, AsyncClient, Consistency, MailraftError
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import admin_pb2
 

@@ -20,7 +20,7 @@ from random import Random
 from bench.compare import message_source
 from bench.harness import MIB, Workload, cpu_s, local_cluster, memory_mib, run_units
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 MB = 1_000_000
 SHARDS, ACCOUNTS, TASKS = 8, 200, 16

@@ -10,10 +10,10 @@ from typing import Final
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
 from mailraft.gateway.auth.recipients import ExternalRecipients
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.tls import ServerTls

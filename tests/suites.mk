@@ -189,7 +189,7 @@ hostile: $(VENV) ## send malformed input to every port of a cluster (HOSTILE=num
 .PHONY: fuzz
 fuzz: $(VENV) ## fuzz the decoders, the Sieve interpreter and POP3 (INPUTS=count for each, SEED0)
 	@MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
-		$(PYTEST) tests/unit/project/test_fuzz.py tests/unit/gateway/sieve/test_fuzz.py \
+		$(PYTEST) tests/unit/project/test_fuzz.py tests/unit/sieve/test_fuzz.py \
 		tests/unit/gateway/pop3/test_pop3_mail.py \
 		--numprocesses $(WORKERS) -rP
 

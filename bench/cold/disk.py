@@ -14,8 +14,8 @@ from bench.cold.progress import report
 from bench.compare import search_index
 from bench.harness import MIB
 from bench.witness import measure_directory_mib
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops import metrics
-from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.engine import keys
 
 DEADLINE_S = 900.0

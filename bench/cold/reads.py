@@ -16,8 +16,8 @@ from bench.cold.mail import MailMix, StoredMessage
 from bench.imap.client import PASSWORD, RawImapClient
 from bench.pairing import order_for_round
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.wire import passwords
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.passwords import hashes as passwords
 
 PAIRS = 150
 HOT_ACCOUNT = "hot"

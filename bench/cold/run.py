@@ -30,7 +30,7 @@ from bench.cold.mail import MailMix, StoredMessage
 from bench.cold.progress import report
 from bench.cold.results import MixedResult, StorageResult, format_results
 from mailraft.client import AsyncClient, errors
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 MB = 1_000_000
 MEGABYTES, QUICK_MEGABYTES = 5_000, 40

@@ -22,7 +22,7 @@ from bench.compare.daemon import Daemon, change_owner, make_directory, wait_unti
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address, Fill, PeerServer, add_changes
 from bench.compare.words import choose_words
 from bench.harness import Workload
-from mailraft.cluster.ops.local.ports import choose as choose_ports
+from mailraft.cluster.local.ports import choose as choose_ports
 
 LARGE = "large"
 MAIL_USER = "mail"

@@ -18,7 +18,7 @@ from mailraft import client
 from mailraft.cluster.process.log_level import LogLevel
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+    from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 else:
     # This module also runs under older releases, which have only this import name.
     from mailraft.cluster.local import LocalCluster, LocalOptions

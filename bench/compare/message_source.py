@@ -27,7 +27,7 @@ def load() -> list[bytes]:
     """Return the corpus messages of 1 to 16 KiB, with CRLF line endings, in a fixed order."""
     if path := os.environ.get(FILE_VARIABLE):
         return [text.encode("latin-1") for text in json.loads(Path(path).read_bytes())]
-    from mailraft.cluster.migrate import corpus
+    from mailraft.migrate import corpus
 
     directory = SHARED_CORPUS if SHARED_CORPUS.exists() else corpus.default_path()
     messages = (_crlf(message.raw) for message in corpus.Corpus(directory))

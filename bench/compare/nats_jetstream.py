@@ -21,7 +21,7 @@ from bench.compare import message_source
 from bench.compare.daemon import Daemon, wait_until_ready
 from bench.compare.interface import MAILBOXES, Address, Fill, PeerServer
 from bench.harness import Workload, run_units
-from mailraft.cluster.ops.local.ports import choose as choose_ports
+from mailraft.cluster.local.ports import choose as choose_ports
 
 SERVERS = 3
 STREAM = "MAIL"

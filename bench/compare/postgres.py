@@ -20,7 +20,7 @@ from bench.compare import message_source
 from bench.compare.daemon import Daemon, change_owner, run_to_completion, wait_until_ready
 from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address, Fill, PeerServer, add_changes
 from bench.harness import Workload, run_units
-from mailraft.cluster.ops.local.ports import choose as choose_ports
+from mailraft.cluster.local.ports import choose as choose_ports
 from mailraft.router.aio.batching import BatchQueue
 
 MessageRow = tuple[int, int, int, bytes]  # mailbox, UID, size, body

@@ -23,7 +23,7 @@ from bench.harness import Workload, percentile, run_units
 from bench.pairing import order_for_round
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 DEADLINE_S = 60.0
 REST_S = 2.0

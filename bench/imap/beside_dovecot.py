@@ -29,7 +29,7 @@ from bench.compare.words import choose_words
 from bench.imap.client import PASSWORD, RawImapClient
 from bench.pairing import divide, format_ratio, order_for_round, parse_rounds
 from mailraft.client import AsyncClient
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 
 MESSAGES, ROUNDS = 10_000, 6
 REPETITIONS = 4  # A warm command's sample for one round is the median of this many runs.

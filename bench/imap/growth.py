@@ -27,7 +27,7 @@ from bench.imap.client import PASSWORD, RawImapClient
 from bench.imap.probe import ProbedGateway, Usage, probed_gateway
 from bench.imap.workloads import WorkloadSession, WorkloadStep
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 FACTOR = 10
 # Linear growth gives a ratio of 10, and quadratic growth gives 100. The allowances cover noise.

@@ -13,8 +13,8 @@ from bench.harness import local_cluster, restart_gateway
 from bench.imap import measure
 from bench.imap.client import PASSWORD, RawImapClient
 from mailraft.client import NewMessage
+from mailraft.passwords import hashes as passwords
 from mailraft.v1 import common_pb2
-from mailraft.wire import passwords
 
 MESSAGES = 1_000_000
 APPENDED, COPIED = 250, 1_000  # messages per call

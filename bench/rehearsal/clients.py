@@ -22,7 +22,7 @@ from tests.system.faults.history import History, Operation, OperationKind, Opera
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import MessageOrder
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.wire import errors, tokens
 
 ACCOUNTS = 16

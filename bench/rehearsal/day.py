@@ -24,8 +24,8 @@ from bench.harness import MIB, percentile
 from bench.rehearsal.clients import CallRecord, LoadClients
 from bench.rehearsal.inspector import ClusterInspector, Inspection, active_nodes, groups
 from mailraft.cluster.errors import ClusterError
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.checks import IntegrityChecker
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import job_pb2
 from mailraft.wire import errors

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc
 from mailraft.node.common.interfaces import META_GROUP

@@ -34,8 +34,8 @@ class LoginCalls(ClientBase):
     ) -> None:
         """Set a password of an account, given the password's hash.
 
-        The hash comes from mailraft.wire.passwords or from another mail server. `name` is empty for
-        the main password, or names the application or device that the password is for.
+        The hash comes from mailraft.passwords.hashes or from another mail server. `name` is empty
+        for the main password, or names the application or device that the password is for.
 
         Raises AccountNotFoundError, or BadFieldError if the hash is not in a supported format.
         """

@@ -1,10 +1,10 @@
-"""Runs functions with bounded concurrency, and keeps network waits off the event loop."""
+"""Keeps the waits for a remote backup store off the event loop."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, TypeVar
@@ -17,27 +17,6 @@ U = TypeVar("U")
 
 # The number of files that are read concurrently from a remote store.
 READ_AHEAD = 8
-
-
-async def run_concurrently(work: Iterable[Callable[[], Awaitable[T]]], limit: int) -> list[T]:
-    """Run the functions, at most `limit` at a time, and return their results in completion order.
-
-    `work` is consumed lazily, so it may be long.
-    """
-    pending, results = iter(work), list[T]()
-
-    async def worker() -> None:
-        for each in pending:
-            results.append(await each())
-
-    workers = [asyncio.create_task(worker()) for _ in range(limit)]
-    try:
-        await asyncio.gather(*workers)
-    finally:
-        for each in workers:
-            each.cancel()
-        await asyncio.wait(workers)
-    return results
 
 
 async def call_store(store: BackupStore, function: Callable[..., T], *arguments: object) -> T:

@@ -15,7 +15,7 @@ from importlib.metadata import version
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from mailraft.cluster.backup.concurrency import call_store, enter_store, run_concurrently
+from mailraft.cluster.backup.concurrency import call_store, enter_store
 from mailraft.cluster.backup.format.chunks import ShardWriter
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.history import compute_history
@@ -29,6 +29,7 @@ from mailraft.cluster.backup.format.manifest import (
 )
 from mailraft.cluster.backup.format.store import BackupReservation, BackupStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors

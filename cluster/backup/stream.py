@@ -10,13 +10,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from mailraft.cluster.backup.concurrency import call_store, run_concurrently
+from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, StoreUnavailableError
 from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.prune import prune
+from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import raft_pb2
 from mailraft.wire import errors
 

@@ -12,7 +12,7 @@ import typer
 from mailraft.cluster.cli.output import COMMON_PANEL
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError, UnreachableError
-from mailraft.cluster.ops.local import runfile
+from mailraft.cluster.local import runfile
 from mailraft.cluster.setup.directory import CLUSTER_VARIABLE, SetupDirectory, find_default
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 

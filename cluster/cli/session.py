@@ -30,7 +30,7 @@ from mailraft.cluster.cli.output import (
     report_errors,
 )
 from mailraft.cluster.errors import ExitCode, NotConfirmedError
-from mailraft.cluster.progress import show_steps
+from mailraft.common.progress import show_steps
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient

@@ -9,7 +9,7 @@ from mailraft.cluster.doctor.host import Host
 from mailraft.cluster.process.compose import build_cold_options
 from mailraft.cluster.process.settings import NodeSettings
 from mailraft.node.cold.access import ColdAccess
-from mailraft.wire.object_storage import BucketError
+from mailraft.objects.s3 import BucketError
 
 
 def check_cold_storage(host: Host) -> Iterator[Finding]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from mailraft.cluster.errors import ClusterError, SettingsError
-from mailraft.cluster.ops.local.runfile import RUN_FILE
+from mailraft.cluster.local.runfile import RUN_FILE
 from mailraft.cluster.process import compose, settings
 from mailraft.cluster.process.settings import (
     ENV_PREFIX,

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 
+from mailraft.accounts.addresses.syntax import RECIPIENT_DELIMITER, ascii_domain
 from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.doctor.host import Host
 from mailraft.cluster.doctor.ports import to_local_address
@@ -16,7 +17,6 @@ from mailraft.cluster.doctor.postfix_instance import Postfix, find_delay_reason,
 from mailraft.cluster.doctor.programs import ProgramError, find_program
 from mailraft.cluster.process.preflight.listeners import is_overlapping
 from mailraft.cluster.process.settings import GatewaySettings
-from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, ascii_domain
 
 _MAPS = {
     "virtual_mailbox_maps": "mailboxes",

@@ -32,7 +32,7 @@ from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
-from mailraft.gateway.sieve import Limits
+from mailraft.sieve import Limits
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.call_stats import pseudonymize

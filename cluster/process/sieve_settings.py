@@ -7,8 +7,8 @@ from typing import Literal
 
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
-from mailraft.gateway.sieve import Settings
-from mailraft.gateway.sieve.scanners import DEFAULT_SPAM_SCANNERS, DEFAULT_VIRUS_SCANNERS, Scanner
+from mailraft.sieve import Settings
+from mailraft.sieve.scanners import DEFAULT_SPAM_SCANNERS, DEFAULT_VIRUS_SCANNERS, Scanner
 
 
 def build_sieve_settings(settings: GatewaySettings) -> Settings:

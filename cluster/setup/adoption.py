@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from mailraft.cluster import private_files
 from mailraft.cluster.errors import SettingsError
+from mailraft.common import private_files
 
 
 @dataclass(frozen=True, slots=True)

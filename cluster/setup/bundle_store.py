@@ -7,12 +7,12 @@ import json
 import time
 from collections.abc import Mapping
 
-from mailraft.cluster import private_files
 from mailraft.cluster.errors import FileError
 from mailraft.cluster.setup.directory import SetupDirectory
 from mailraft.cluster.setup.host_bundle import HostBundle
 from mailraft.cluster.setup.installer.archive import write_bundle
 from mailraft.cluster.setup.installer.manifest import Manifest
+from mailraft.common import private_files
 
 
 class BundleStore:

@@ -14,7 +14,7 @@ from pydantic import AfterValidator, Field, model_validator
 from mailraft.cluster.control.topology.mapfile import SHARDS_MAX
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN
 from mailraft.cluster.process.settings.fields import Domain, SettingsTable
-from mailraft.wire.object_storage import SCHEME, parse_url
+from mailraft.objects.s3 import SCHEME, parse_url
 
 # A node and a gateway each use about one core, and the third is left for compaction and Postfix.
 CORES_PER_NODE = 3

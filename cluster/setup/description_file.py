@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from mailraft.cluster import private_files, textfile, toml_format
+from mailraft.cluster import toml_format
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process import settings
 from mailraft.cluster.setup.description import Description, merge
+from mailraft.common import private_files, textfile
 
 HEADER = (
     "# The description of a mail server (docs/setup.md). After you edit it, run `mailraft setup`\n"

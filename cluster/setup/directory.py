@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from mailraft.cluster import private_files
 from mailraft.cluster.errors import FolderInUseError
+from mailraft.common import private_files
 
 CLUSTER_VARIABLE = "MAILRAFT_CLUSTER"
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from importlib import resources
 
 from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY
-from mailraft.wire.object_storage import SCHEME
+from mailraft.objects.s3 import SCHEME
 
 MESSAGE_SIZE_LIMIT = 50_000_000
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from mailraft.cluster import private_files
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import SettingsError, UnreachableError
 from mailraft.cluster.ops.status import ClusterStatus
@@ -25,6 +24,7 @@ from mailraft.cluster.setup.description_file import DescriptionChanges, Descript
 from mailraft.cluster.setup.directory import SetupDirectory, make_default
 from mailraft.cluster.setup.host_plan import HostPlan
 from mailraft.cluster.setup.running_cluster import RunningCluster, find_listening_node
+from mailraft.common import private_files
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from mailraft.cluster import private_files
 from mailraft.cluster.errors import ClusterError, SettingsError
+from mailraft.common import private_files
 
 STEP_TIMEOUT_S = 1_800
 OUTPUT_LINES = 12

@@ -27,8 +27,8 @@ from examples.demo.progress import ProgressReporter
 from examples.demo.readback import ReadBackResult, read_back
 from mailraft.client import MailraftError
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.cluster.migrate import corpus
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.migrate import corpus
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
 
 NODES, SHARDS, ACCOUNTS = 3, 8, 64

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.migrate.corpus import Corpus, CorpusMessage
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.migrate.corpus import Corpus, CorpusMessage
 from mailraft.wire.limits import MESSAGE_MAX_BYTES
 
 IN_FLIGHT_MAX = 64

@@ -15,8 +15,8 @@ from examples.demo.readback import ReadBackResult, compare
 from examples.demo.replica import BodyDigest
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.wire import passwords
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.passwords import hashes as passwords
 
 DEADLINE_S = 60.0
 _EMAIL_ID = re.compile(r"EMAILID \((\S+)\)")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 
+from mailraft.accounts.addresses.directory import UnusableNameError
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.auth.store import read_account
-from mailraft.gateway.common.addresses import AddressResolver
-from mailraft.gateway.common.directory import UnusableNameError
-from mailraft.gateway.common.retry import write_once
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors
 

@@ -6,6 +6,7 @@ import logging
 import re
 from typing import Final
 
+from mailraft.accounts.addresses.syntax import MailAddress, has_control_characters
 from mailraft.gateway.auth.authenticator import (
     Accepted,
     AuthenticationRequest,
@@ -15,7 +16,6 @@ from mailraft.gateway.auth.authenticator import (
 )
 from mailraft.gateway.auth.ldap_pool import LdapWorkerPool
 from mailraft.gateway.auth.ldap_worker import LdapOptions, LdapRequest, LdapResponse
-from mailraft.gateway.common.address_syntax import MailAddress, has_control_characters
 
 log = logging.getLogger(__name__)
 

@@ -10,6 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, has_control_characters
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.accounts import find_user_account, provide_account
 from mailraft.gateway.auth.authenticator import (
@@ -23,8 +25,6 @@ from mailraft.gateway.auth.authenticator import (
 from mailraft.gateway.auth.calls import BackendCalls
 from mailraft.gateway.auth.store import STORE, StoreAuthenticator, read_account
 from mailraft.gateway.auth.throttle import LoginThrottle, ThrottledUser, get_network
-from mailraft.gateway.common.address_syntax import MailAddress, ascii_domain, has_control_characters
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits

@@ -8,14 +8,14 @@ from typing import Final
 
 from cachetools import TTLCache
 
-from mailraft.gateway.auth.authenticator import Authenticator
-from mailraft.gateway.auth.calls import BackendCalls
-from mailraft.gateway.common.address_syntax import (
+from mailraft.accounts.addresses.syntax import (
     MailAddress,
     ascii_domain,
     fold,
     has_control_characters,
 )
+from mailraft.gateway.auth.authenticator import Authenticator
+from mailraft.gateway.auth.calls import BackendCalls
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.wire import limits
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from mailraft.accounts.addresses.syntax import fold
 from mailraft.client import AsyncClient, Consistency, get_incarnation
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -11,7 +12,6 @@ from mailraft.gateway.auth.authenticator import (
     Authenticator,
     Refusal,
 )
-from mailraft.gateway.common.address_syntax import fold
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits, tokens
 

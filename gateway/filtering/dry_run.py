@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from mailraft.accounts.addresses.resolver import LocalRecipient
 from mailraft.client import AsyncClient, Consistency
-from mailraft.gateway.common.addresses import LocalRecipient
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.scheduler import MessageViews
-from mailraft.gateway.sieve import Result, Script, Store
+from mailraft.sieve import Result, Script, Store
 
 
 class DryRun(NamedTuple):

@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from importlib.metadata import version
 from typing import Final, NamedTuple, TypeVar
 
+from mailraft.accounts.addresses.resolver import LocalRecipient
+from mailraft.accounts.scripts.memory import DUPLICATE, DeliveryMemory
 from mailraft.client import AsyncClient
-from mailraft.gateway.common.addresses import LocalRecipient
 from mailraft.gateway.filtering.mailboxes import INBOX, AccountMailboxes, MailboxCache, MailboxRef
-from mailraft.gateway.filtering.memory import DUPLICATE, DeliveryMemory
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.scheduler import Clock, MessageViews, ScriptScheduler
 from mailraft.gateway.filtering.script_cache import ScriptCache
-from mailraft.gateway.sieve import (
+from mailraft.sieve import (
     Context,
     Envelope,
     MailboxInfo,

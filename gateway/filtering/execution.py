@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from mailraft.accounts.retry import write_once
 from mailraft.client import NewMessage, Recipient, RecipientReceipt, errors
 from mailraft.gateway.common.delivery_steps import (
     DEADLINE_S,
@@ -16,7 +17,6 @@ from mailraft.gateway.common.delivery_steps import (
     require_uncommitted,
     upload_message,
 )
-from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
@@ -29,7 +29,7 @@ from mailraft.gateway.filtering.plan import (
 )
 from mailraft.gateway.filtering.planning import NOT_FINALIZED, Obstacles, Planner
 from mailraft.gateway.outgoing.outbox import Outbox
-from mailraft.gateway.sieve import Result, ScriptError, Store
+from mailraft.sieve import Result, ScriptError, Store
 from mailraft.wire import limits
 
 log = logging.getLogger(__name__)

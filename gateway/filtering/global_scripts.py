@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from mailraft.gateway.filtering.script_errors import ScriptStoreError
-from mailraft.gateway.filtering.validation import check_script_size, decode_script_file
-from mailraft.gateway.sieve import Script, ScriptError, compile_script
+from mailraft.accounts.scripts.script_errors import ScriptStoreError
+from mailraft.accounts.scripts.validation import check_script_size, decode_script_file
+from mailraft.sieve import Script, ScriptError, compile_script
 
 log = logging.getLogger(__name__)
 

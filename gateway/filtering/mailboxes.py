@@ -15,15 +15,15 @@ from typing import Final, NamedTuple
 
 from cachetools import LRUCache
 
+from mailraft.accounts.keywords import KeywordSpellings
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
-from mailraft.gateway.common.keywords import KeywordSpellings
-from mailraft.gateway.common.pacing import iterate_paced
-from mailraft.gateway.imap.errors import NoError
-from mailraft.gateway.imap.grammar.scanner import normalize_inbox
-from mailraft.gateway.imap.mailbox import folders, names
-from mailraft.gateway.sieve.actions import Store
-from mailraft.gateway.sieve.context import MailboxInfo
+from mailraft.common.pacing import iterate_paced
+from mailraft.gateway.mailboxes import folders, names
+from mailraft.gateway.mailboxes.imap_errors import NoError
+from mailraft.gateway.mailboxes.names import normalize_inbox
+from mailraft.sieve.actions import Store
+from mailraft.sieve.context import MailboxInfo
 from mailraft.v1 import account_pb2
 
 CACHED_MAILBOXES_MAX: Final = 100_000

@@ -8,7 +8,7 @@ from datetime import UTC, tzinfo
 
 from mailraft.gateway.filtering.global_scripts import GlobalScripts
 from mailraft.gateway.filtering.script_cache import CACHE_BYTES
-from mailraft.gateway.sieve import DEFAULT_LIMITS, Limits, Settings
+from mailraft.sieve import DEFAULT_LIMITS, Limits, Settings
 
 
 @dataclass(frozen=True, slots=True)

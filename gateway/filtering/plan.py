@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, NamedTuple
 
+from mailraft.accounts.scripts.error_log import ScriptFailure
 from mailraft.client import DocumentChange
 from mailraft.gateway.common.spool import SpooledMessage, SpoolExtent
-from mailraft.gateway.filtering.error_log import ScriptFailure
 from mailraft.gateway.filtering.mailboxes import MailboxRef
 from mailraft.gateway.filtering.scheduler import MessageViews
 from mailraft.gateway.queue.service import PreparedEntry

@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Final, TypeVar
 
+from mailraft.accounts.addresses.syntax import RECIPIENT_DELIMITER, MailAddress
+from mailraft.accounts.queue.entries import PREFIX
+from mailraft.accounts.scripts import memory
+from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import Consistency, PutDocument
-from mailraft.gateway.common.address_syntax import RECIPIENT_DELIMITER, MailAddress
 from mailraft.gateway.common.delivery_steps import require_uncommitted
-from mailraft.gateway.filtering import memory
-from mailraft.gateway.filtering.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
 from mailraft.gateway.filtering.mailboxes import MailboxRef, MailboxUnavailableError
 from mailraft.gateway.filtering.plan import (
@@ -26,17 +27,16 @@ from mailraft.gateway.filtering.plan import (
     Rejection,
 )
 from mailraft.gateway.filtering.scheduler import INLINE_READ_MAX_BYTES
-from mailraft.gateway.imap.mailbox import flags
+from mailraft.gateway.mailboxes import flags
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import KIND, NO_RELAY, Outbox
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
 from mailraft.gateway.outgoing.vacation import compose_vacation, derive_reply_key
-from mailraft.gateway.queue.entries import PREFIX
-from mailraft.gateway.sieve import MarkDuplicate, Redirect, Reject, Result, Store, Vacation
-from mailraft.gateway.sieve.errors import quote
 from mailraft.mime.encoded_words import encode_words
+from mailraft.sieve import MarkDuplicate, Redirect, Reject, Result, Store, Vacation
+from mailraft.sieve.errors import quote
 from mailraft.wire import limits
 
 A = TypeVar("A", Redirect, Reject, Vacation)

@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 from cachetools import LRUCache
 
 from mailraft.client import errors
-from mailraft.gateway.sieve.message import Message
-from mailraft.gateway.sieve.message_body import Reader
+from mailraft.sieve.message import Message
+from mailraft.sieve.message_body import Reader
 
 T = TypeVar("T")
 Clock = Callable[[], float]

@@ -13,11 +13,11 @@ from typing import Final, NoReturn
 
 from cachetools import LRUCache
 
+from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_MAX, SCRIPTS_PREFIX
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.filtering.scheduler import ScriptScheduler
-from mailraft.gateway.filtering.scripts import ACTIVE_DOCUMENT, SCRIPTS_MAX, SCRIPTS_PREFIX
-from mailraft.gateway.sieve import Script, ScriptError, compile_script
-from mailraft.gateway.sieve.errors import Position
+from mailraft.sieve import Script, ScriptError, compile_script
+from mailraft.sieve.errors import Position
 from mailraft.v1 import account_pb2
 
 SCRIPTS_COLLECTION: Final = SCRIPTS_PREFIX.removesuffix("/")

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 import time
 
+from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
-from mailraft.gateway.filtering.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
 from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.options import FilterOptions

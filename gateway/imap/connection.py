@@ -16,14 +16,6 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.watching import ACCOUNT_DELETED, RETRY_S, AccountWatchRegistry
 from mailraft.gateway.imap import settings
-from mailraft.gateway.imap.errors import (
-    BadError,
-    ByeError,
-    ImapError,
-    NoError,
-    from_store_error,
-    replace_unprintable,
-)
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.grammar.output import ResponseWriter
@@ -33,6 +25,14 @@ from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
 from mailraft.gateway.imap.untagged import MailboxSession
 from mailraft.gateway.listeners.peer import Peer, get_peer
+from mailraft.gateway.mailboxes.imap_errors import (
+    BadError,
+    ByeError,
+    ImapError,
+    NoError,
+    from_store_error,
+    replace_unprintable,
+)
 
 if TYPE_CHECKING:
     from mailraft.gateway.auth.logins import AuthenticatedUser, LoginManager

@@ -14,11 +14,11 @@ from mailraft.gateway.common.watching import AccountWatchRegistry
 from mailraft.gateway.imap.commands import HANDLERS
 from mailraft.gateway.imap.commands.session import format_capabilities
 from mailraft.gateway.imap.connection import ImapConnection, ImapServerState
-from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.settings import ImapSettings
 from mailraft.gateway.learning.recorder import LessonRecorder
+from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.gateway.sessions.registry import SessionRegistry
 
 

@@ -7,16 +7,16 @@ from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
+from mailraft.accounts.keywords import KeywordSpellings
 from mailraft.client import AsyncClient, MailraftError
-from mailraft.gateway.common.keywords import KeywordSpellings
-from mailraft.gateway.common.pacing import Pacer, iterate_paced
-from mailraft.gateway.imap.errors import BadError, NoError
+from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.grammar.output import ResponseWriter
-from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import MessageChange
 from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, SelectedMailbox
 from mailraft.gateway.imap.search.updates import SearchUpdates
+from mailraft.gateway.mailboxes import flags, uids
+from mailraft.gateway.mailboxes.imap_errors import BadError, NoError
 
 
 class Notifier(Protocol):

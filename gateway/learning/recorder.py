@@ -6,17 +6,17 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
-from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.common.special_use import infer_role
-from mailraft.gateway.learning.lessons import (
+from mailraft.accounts.lessons import (
     LESSONS_PER_WRITE_MAX,
     LESSONS_PREFIX,
     Verdict,
     build_entry_ref,
     store_lessons,
 )
-from mailraft.gateway.queue.entries import EntryRef
+from mailraft.accounts.queue.entries import EntryRef
+from mailraft.accounts.special_use import infer_role
+from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
+from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.service import WorkQueue
 from mailraft.v1 import common_pb2, mailbox_pb2
 

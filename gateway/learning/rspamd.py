@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, Literal
 
-from mailraft.gateway.learning.lessons import Verdict
+from mailraft.accounts.lessons import Verdict
 from mailraft.gateway.queue.handler import ServiceDownError, TemporaryError
 
 if TYPE_CHECKING:

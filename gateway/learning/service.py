@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from mailraft.accounts.lessons import KIND
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.learning.lessons import KIND
 from mailraft.gateway.learning.recorder import LessonRecorder
 from mailraft.gateway.learning.rspamd import RspamdClient, RspamdEndpoint
 from mailraft.gateway.learning.trainer import POLICY, SpamTrainer

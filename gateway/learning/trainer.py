@@ -11,6 +11,15 @@ from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import Final
 
+from mailraft.accounts.document_batches import write_in_batches
+from mailraft.accounts.lessons import (
+    AGE_MAX_MS,
+    LESSONS_PREFIX,
+    VERSION_DOCUMENT,
+    parse_verdict,
+)
+from mailraft.accounts.queue.entries import Entry, now_ms
+from mailraft.accounts.retry import write_once
 from mailraft.client import (
     CheckDocument,
     Consistency,
@@ -19,18 +28,9 @@ from mailraft.client import (
     IntegrityError,
     errors,
 )
-from mailraft.gateway.common.document_batches import write_in_batches
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.common.retry import write_once
-from mailraft.gateway.learning.lessons import (
-    AGE_MAX_MS,
-    LESSONS_PREFIX,
-    VERSION_DOCUMENT,
-    parse_verdict,
-)
 from mailraft.gateway.learning.rspamd import RspamdClient
 from mailraft.gateway.queue.claim import Claim
-from mailraft.gateway.queue.entries import Entry, now_ms
 from mailraft.gateway.queue.handler import (
     Completion,
     QueuePolicy,

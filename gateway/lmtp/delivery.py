@@ -15,22 +15,22 @@ from collections.abc import Awaitable, Callable, Collection, Container, Mapping,
 from dataclasses import replace
 from typing import Final
 
+from mailraft.accounts.addresses.resolver import DeliveryTarget, LocalRecipient
+from mailraft.accounts.scripts.memory import find_rejection
 from mailraft.client import AsyncClient, Recipient, RecipientReceipt
 from mailraft.client.ids import derive_id_from_digest
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.auth.accounts import provide_account
-from mailraft.gateway.common.addresses import DeliveryTarget, LocalRecipient
 from mailraft.gateway.common.delivery_steps import (
     DEADLINE_S,
     is_replay,
     require_uncommitted,
     upload_message,
 )
-from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.filtering.evaluation import FilterRecipient
 from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.mailboxes import INBOX
-from mailraft.gateway.filtering.memory import find_rejection
 from mailraft.gateway.filtering.plan import DUPLICATE, Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.lmtp.extension import find_extension_mailbox

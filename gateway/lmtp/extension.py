@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
+from mailraft.accounts.special_use import infer_role
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, paths
-from mailraft.gateway.common.special_use import infer_role
 from mailraft.gateway.filtering.mailboxes import INBOX, MailboxRef
 from mailraft.v1 import mailbox_pb2
 

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
+from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
-from mailraft.gateway.common.directory import UnusableNameError
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)

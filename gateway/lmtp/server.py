@@ -13,15 +13,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from mailraft.client import AsyncClient
-from mailraft.gateway.common.addresses import (
+from mailraft.accounts.addresses.resolver import (
     AddressResolver,
     DeliveryTarget,
     ExternalTargetError,
     LocalRecipient,
 )
+from mailraft.client import AsyncClient
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpoolBudget, SpoolFullError
 from mailraft.gateway.common.stream import (
     ConnectionClosedError,

@@ -9,12 +9,12 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Final
 
+from mailraft.accounts.scripts.store import AccountScripts
+from mailraft.accounts.scripts.validation import SCRIPT_MAX_BYTES
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import AuthenticatedUser, LoginManager
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.stream import ProtocolStream
-from mailraft.gateway.filtering.scripts import AccountScripts
-from mailraft.gateway.filtering.validation import SCRIPT_MAX_BYTES
 from mailraft.gateway.listeners.peer import Peer, get_peer
 from mailraft.gateway.managesieve.reader import LINE_MAX_BYTES, Token, read_tokens
 from mailraft.gateway.managesieve.responses import SessionEndedError

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from mailraft.gateway.filtering.error_log import ScriptFailure, read_failures
-from mailraft.gateway.filtering.script_errors import InvalidScriptNameError
-from mailraft.gateway.filtering.validation import validate_script
+from mailraft.accounts.scripts.error_log import ScriptFailure, read_failures
+from mailraft.accounts.scripts.script_errors import InvalidScriptNameError
+from mailraft.accounts.scripts.validation import validate_script
 from mailraft.gateway.managesieve.connection import ManageSieveConnection
 from mailraft.gateway.managesieve.responses import format_literal, format_response, format_string
 

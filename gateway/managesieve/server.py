@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from mailraft.accounts.scripts import script_errors
 from mailraft.client import AsyncClient, MailraftError, errors
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.stream import ConnectionClosedError
-from mailraft.gateway.filtering import script_errors
 from mailraft.gateway.managesieve import script_commands, session_commands
 from mailraft.gateway.managesieve.connection import ManageSieveConnection, ManageSieveServerState
 from mailraft.gateway.managesieve.reader import Token

@@ -21,7 +21,7 @@ from mailraft.gateway.managesieve.responses import (
     format_response,
     format_string,
 )
-from mailraft.gateway.sieve import CAPABILITIES
+from mailraft.sieve import CAPABILITIES
 
 FAILED_LOGINS_MAX: Final = 5  # The connection is closed after this many failed logins.
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, Literal
 
-from mailraft.gateway.common.address_syntax import (
+from mailraft.accounts.addresses.syntax import (
     MailAddress,
     ascii_domain,
     fold,

@@ -7,16 +7,16 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from typing import Final
 
+from mailraft.accounts.addresses.syntax import MailAddress
+from mailraft.accounts.queue.entries import CHUNK_BYTES, Entry
+from mailraft.accounts.retry import write_once
 from mailraft.client import DocumentChange, NewMessage
-from mailraft.gateway.common.address_syntax import MailAddress
-from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.outgoing.fields import format_field, remove_controls
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
 from mailraft.gateway.queue.claim import Claim
-from mailraft.gateway.queue.entries import CHUNK_BYTES, Entry
 from mailraft.gateway.queue.handler import Completion, QueuePolicy
 from mailraft.gateway.queue.service import PreparedEntry, WorkQueue
 from mailraft.mime.encoded_words import encode_words

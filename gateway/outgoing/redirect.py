@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mailraft.gateway.common.address_syntax import fold
+from mailraft.accounts.addresses.syntax import fold
 from mailraft.gateway.outgoing.fields import find_message_id, format_field
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
@@ -13,8 +13,8 @@ from mailraft.gateway.outgoing.mail import (
     OutgoingPolicy,
     to_smtp_address,
 )
-from mailraft.gateway.sieve.actions import Redirect
 from mailraft.mime.raw_fields import locate_fields
+from mailraft.sieve.actions import Redirect
 
 # Pigeonhole writes the same field, so loops through a Dovecot server are detected on both sides.
 LOOP_FIELD: Final = "X-Sieve-Redirected-From"

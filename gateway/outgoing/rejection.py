@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-from mailraft.gateway.common.address_syntax import MailAddress
+from mailraft.accounts.addresses.syntax import MailAddress
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
@@ -14,8 +14,8 @@ from mailraft.gateway.outgoing.mail import (
     OutgoingPolicy,
     to_smtp_address,
 )
-from mailraft.gateway.sieve.actions import Reject
 from mailraft.mime.raw_fields import locate_fields
+from mailraft.sieve.actions import Reject
 
 RETURNED_HEADER_MAX_BYTES: Final = 32 * 1024
 # Delivered-To would disclose the account behind an alias.

@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from mailraft.gateway.common.address_syntax import MailAddress, fold, fold_local_part
+from mailraft.accounts.addresses.syntax import MailAddress, fold, fold_local_part
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
@@ -22,10 +22,10 @@ from mailraft.gateway.outgoing.mail import (
     OutgoingPolicy,
     to_smtp_address,
 )
-from mailraft.gateway.sieve.actions import Vacation
 from mailraft.mime.addresses import parse_addresses
 from mailraft.mime.fields import decode_value
 from mailraft.mime.raw_fields import find_empty_line, locate_fields
+from mailraft.sieve.actions import Vacation
 
 DEFAULT_SUBJECT: Final = "Automated reply"
 _RECIPIENT_FIELDS: Final = ("to", "cc", "bcc", "resent-to", "resent-cc", "resent-bcc")

@@ -18,12 +18,12 @@ from itertools import islice
 from typing import Final
 from weakref import WeakValueDictionary
 
+from mailraft.accounts.uidls import saved_uidls
+from mailraft.accounts.uidls.uidl_format import UidlFormat
 from mailraft.client import AsyncClient, Consistency, MailboxRole, MessageView, errors
-from mailraft.gateway.common.pacing import Pacer
-from mailraft.gateway.imap.mailbox import uids as uid_ranges
-from mailraft.gateway.imap.message.content import MessageContent
-from mailraft.gateway.pop3 import saved_uidls
-from mailraft.gateway.pop3.uidl_format import UidlFormat
+from mailraft.common.pacing import Pacer
+from mailraft.gateway.mailboxes import uids as uid_ranges
+from mailraft.gateway.mailboxes.content import MessageContent
 from mailraft.gateway.pop3.uidl_table import UidlTable
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, MessageView, errors
-from mailraft.gateway.common.retry import write_once
-from mailraft.gateway.imap.mailbox.flags import SEEN
-from mailraft.gateway.imap.message.content import MessageContent
+from mailraft.gateway.mailboxes.content import MessageContent
+from mailraft.gateway.mailboxes.flags import SEEN
 from mailraft.gateway.pop3.listing import InboxListing
 from mailraft.gateway.pop3.responses import InvalidCommandError
 from mailraft.v1 import common_pb2

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from mailraft.accounts.uidls.uidl_format import UidlFormat
 from mailraft.client import AsyncClient, MailraftError, errors
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common.connection_limit import ConnectionLimit
@@ -29,7 +30,6 @@ from mailraft.gateway.pop3.responses import (
     format_ok,
 )
 from mailraft.gateway.pop3.settings import Pop3Options
-from mailraft.gateway.pop3.uidl_format import UidlFormat
 from mailraft.gateway.sessions.registry import SessionRegistry
 
 log = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mailraft.gateway.pop3.uidl_format import DEFAULT_FORMAT
+from mailraft.accounts.uidls.uidl_format import DEFAULT_FORMAT
 
 
 @dataclass(frozen=True, slots=True)

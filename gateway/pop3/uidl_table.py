@@ -7,10 +7,10 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Iterator
 
+from mailraft.accounts.uidls import saved_uidls
+from mailraft.accounts.uidls.uidl_format import UidlFormat
 from mailraft.client import AsyncClient
-from mailraft.gateway.common.pacing import Pacer
-from mailraft.gateway.pop3 import saved_uidls
-from mailraft.gateway.pop3.uidl_format import UidlFormat
+from mailraft.common.pacing import Pacer
 
 
 class UidlTable:

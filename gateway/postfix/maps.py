@@ -16,15 +16,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from mailraft.accounts.addresses.directory import UnusableNameError
+from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
+from mailraft.accounts.addresses.syntax import has_control_characters, sasl_username
+from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
-from mailraft.gateway.common.address_syntax import has_control_characters, sasl_username
-from mailraft.gateway.common.addresses import AddressResolver, AliasLoopError
-from mailraft.gateway.common.directory import UnusableNameError
 from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
 from mailraft.wire.errors import MailraftError
 
 REQUEST_MAX_BYTES: Final = 10_000
-REPLY_MAX_BYTES: Final = 100_000  # See socketmap_table(5).
 IDLE_TIMEOUT_S: Final = 3_600.0  # Postfix keeps its connections open.
 _DIGITS_MAX: Final = 10
 _NOT_FOUND: Final = "NOTFOUND "

@@ -19,13 +19,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from mailraft.accounts.addresses.syntax import sasl_username
 from mailraft.gateway.auth import sasl
 from mailraft.gateway.auth.logins import (
     AuthenticationError,
     LoginManager,
     LoginThrottledError,
 )
-from mailraft.gateway.common.address_syntax import sasl_username
 from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
 from mailraft.wire import limits
 from mailraft.wire.errors import MailraftError

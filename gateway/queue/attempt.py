@@ -10,10 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
+from mailraft.accounts.queue.entries import Entry, EntryRef, now_ms
 from mailraft.client import AsyncClient, Consistency, UpdateDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
-from mailraft.gateway.queue.entries import Entry, EntryRef, now_ms
 from mailraft.gateway.queue.handler import (
     PermanentError,
     QueueHandler,

@@ -12,9 +12,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
+from mailraft.accounts.queue.entries import Entry, EntryRef, build_removal, generate_id, now_ms
+from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, Consistency, DocumentChange, PutDocument, errors
-from mailraft.gateway.common.retry import write_once
-from mailraft.gateway.queue.entries import Entry, EntryRef, build_removal, generate_id, now_ms
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
+from mailraft.accounts.queue.entries import Entry
 from mailraft.gateway.queue.claim import Claim
-from mailraft.gateway.queue.entries import Entry
 
 
 class TemporaryError(Exception):

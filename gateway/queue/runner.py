@@ -8,10 +8,10 @@ import random
 from contextlib import aclosing, suppress
 from typing import Final
 
+from mailraft.accounts.queue.entries import PREFIX, EntryRef, list_shards, now_ms
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.attempt import EntryProcessor
-from mailraft.gateway.queue.entries import PREFIX, EntryRef, now_ms
 from mailraft.gateway.queue.handler import QueuePolicy
 
 log = logging.getLogger(__name__)
@@ -173,8 +173,3 @@ class QueueRunner:
             self._is_poll_denied = False
         self._is_poll_failing = failure is not None
         self._poll_failed.set(self._is_poll_failing)
-
-
-async def list_shards(client: AsyncClient) -> list[int]:
-    """Return the numbers of the shards that store accounts."""
-    return [shard.id for shard in (await client.cluster_map()).shards]

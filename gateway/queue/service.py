@@ -12,6 +12,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from mailraft.accounts.queue.entries import CHUNK_BYTES, EntryRef, build_entry, generate_id, now_ms
+from mailraft.accounts.retry import write_once
 from mailraft.client import (
     AsyncClient,
     DeleteDocument,
@@ -21,10 +23,8 @@ from mailraft.client import (
     errors,
 )
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.common.retry import write_once
 from mailraft.gateway.common.spool import SpooledMessage
 from mailraft.gateway.queue.attempt import EntryProcessor
-from mailraft.gateway.queue.entries import CHUNK_BYTES, EntryRef, build_entry, generate_id, now_ms
 from mailraft.gateway.queue.handler import QueueHandler, QueuePolicy
 from mailraft.gateway.queue.runner import QueueRunner
 

@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from mailraft.gateway.common.address_syntax import has_control_characters
-from mailraft.gateway.common.addresses import AddressResolver, ExternalTargetError
+from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
+from mailraft.accounts.addresses.syntax import has_control_characters
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
 from mailraft.v1 import account_pb2

@@ -23,9 +23,9 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import BODY_FAMILY, PACK_ROWS, SnapshotPack
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.cold import rows
+from mailraft.objects.encryption import UnknownKeyError
+from mailraft.objects.s3 import BucketError
 from mailraft.wire import errors
-from mailraft.wire.encryption import UnknownKeyError
-from mailraft.wire.object_storage import BucketError
 
 log = logging.getLogger(__name__)
 

@@ -25,8 +25,8 @@ from mailraft.node.engine.errors import EngineError
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.peers.identity import check_caller, get_certificate_names
 from mailraft.node.replica.shard import Replica
-from mailraft.wire.encryption import read_key_id
-from mailraft.wire.object_storage import BucketError, ObjectMissingError
+from mailraft.objects.encryption import read_key_id
+from mailraft.objects.s3 import BucketError, ObjectMissingError
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -24,9 +24,9 @@ from mailraft.node.repair import pack_repair
 from mailraft.node.repair.pack_scrub import READ_EVERY_DAYS, PackScrub
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import validate
+from mailraft.objects.s3 import BucketError
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors, feature_levels
-from mailraft.wire.object_storage import BucketError
 
 RESTORED_BODIES_MAX, MOVED_MESSAGES_MAX = 1_000, 20_000
 _ROWS_PER_SLICE = 256  # The event loop runs other tasks after this many rows.

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from mailraft.wire.aws_config import AwsConfig, AwsConfigError, load_aws_config
-from mailraft.wire.encryption import PURPOSE_COLD_STORAGE, KeyRing
-from mailraft.wire.object_storage import Bucket, BucketError, S3Bucket
+from mailraft.objects.aws_config import AwsConfig, AwsConfigError, load_aws_config
+from mailraft.objects.encryption import PURPOSE_COLD_STORAGE, KeyRing
+from mailraft.objects.s3 import Bucket, BucketError, S3Bucket
 
 CACHE_BYTES_DEFAULT = 64 * 1024 * 1024
 # One attempt to read a body for a waiting client may take this long.

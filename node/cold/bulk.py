@@ -14,9 +14,9 @@ from typing import NamedTuple
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold.ranges import PackObject
 from mailraft.node.mailstore.cold.rows import Position
+from mailraft.objects.encryption import SEGMENT_BYTES, DecryptionError, KeyRing, locate_segments
+from mailraft.objects.s3 import Bucket, ObjectMissingError
 from mailraft.wire import bodies
-from mailraft.wire.encryption import SEGMENT_BYTES, DecryptionError, KeyRing, locate_segments
-from mailraft.wire.object_storage import Bucket, ObjectMissingError
 
 # Reading a gap of up to this size costs less than another request.
 GAP_BYTES_MAX = 1024 * 1024

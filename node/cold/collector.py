@@ -15,8 +15,8 @@ from mailraft.node.cold import fence, objects
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.mailstore.cold import names, rows
-from mailraft.wire.encryption import DecryptionError, NewerEncryptionError, read_key_id
-from mailraft.wire.object_storage import BucketError
+from mailraft.objects.encryption import DecryptionError, NewerEncryptionError, read_key_id
+from mailraft.objects.s3 import BucketError
 
 PACKS_PER_STEP = 256
 CANDIDATES_MAX = 1_024

@@ -13,8 +13,8 @@ from contextlib import suppress
 from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.cold.samples import PackSample, choose_samples, find_pack_problem
 from mailraft.node.replica.shard import Replica
-from mailraft.wire.encryption import DecryptionError, KeyRing, UnknownKeyError
-from mailraft.wire.object_storage import Bucket, ObjectMissingError
+from mailraft.objects.encryption import DecryptionError, KeyRing, UnknownKeyError
+from mailraft.objects.s3 import Bucket, ObjectMissingError
 
 # One readable pack among this many suffices, so that a few lost packs do not stop the moving.
 SAMPLES = 8

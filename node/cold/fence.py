@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.mailstore.cold import names
-from mailraft.wire.object_storage import Bucket, BucketError
+from mailraft.objects.s3 import Bucket, BucketError
 
 _MARKER_TEXT = (
     b"mailraft wrote this marker after `unsafe recover`. It stops the replicas that the recovery "

@@ -17,7 +17,7 @@ from mailraft.node.common.timer import Sleep
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.replica.shard import Replica
-from mailraft.wire.object_storage import BucketError
+from mailraft.objects.s3 import BucketError
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """The format of a pack, which is one object that holds many cold bodies.
 
-A pack is encrypted as a whole with mailraft.wire.encryption, under its own name. Its plaintext has
-this layout, with big-endian integers:
+A pack is encrypted as a whole with mailraft.objects.encryption, under its own name. Its plaintext
+has this layout, with big-endian integers:
 
     header  magic (13 bytes), format (1), number of bodies (4)
     table   for each body: log index (8), ordinal (4), length (4), SHA-256 of its stored bytes (32)
@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from mailraft.wire.encryption import HEADER_BYTES, DecryptionError, KeyRing
+from mailraft.objects.encryption import HEADER_BYTES, DecryptionError, KeyRing
 
 MAGIC, FORMAT = b"mailraft-pack", 1
 _HEADER = struct.Struct(f">{len(MAGIC)}sBI")

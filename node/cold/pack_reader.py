@@ -12,14 +12,14 @@ from mailraft.node.cold.access import OpenBucket
 from mailraft.node.cold.session import ColdStepError, LeaderSession
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.cold.rows import Position
-from mailraft.wire.encryption import (
+from mailraft.objects.encryption import (
     SEGMENT_BYTES,
     DecryptionError,
     NewerEncryptionError,
     UnknownKeyError,
     locate_segments,
 )
-from mailraft.wire.object_storage import ObjectMissingError
+from mailraft.objects.s3 import ObjectMissingError
 
 SCAN_ROWS = 256  # The event loop runs other tasks after this many rows.
 # A pack that could not be read completely is left alone for this long, so that others proceed.

@@ -16,9 +16,9 @@ from mailraft.node.cold import pack
 from mailraft.node.cold.batches import split_batches
 from mailraft.node.cold.session import ColdStepError, LeaderSession
 from mailraft.node.mailstore.cold import names
+from mailraft.objects.encryption import NewerEncryptionError, UnknownKeyError
+from mailraft.objects.s3 import BucketError
 from mailraft.wire import errors
-from mailraft.wire.encryption import NewerEncryptionError, UnknownKeyError
-from mailraft.wire.object_storage import BucketError
 
 PACK_BODIES_MAX = 16_384
 # Other writes to the shard wait while a command is applied, so the commands are small.

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.cold import rows
-from mailraft.wire.encryption import SEGMENT_BYTES, DecryptionError, KeyRing, locate_segments
-from mailraft.wire.object_storage import Bucket
+from mailraft.objects.encryption import SEGMENT_BYTES, DecryptionError, KeyRing, locate_segments
+from mailraft.objects.s3 import Bucket
 
 
 class PackObject(NamedTuple):

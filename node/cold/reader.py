@@ -17,14 +17,14 @@ from cachetools import LRUCache
 from mailraft.node.cold.access import ColdAccess, ColdAccessError, OpenBucket
 from mailraft.node.cold.ranges import PackObject, read_segments
 from mailraft.node.common.metrics import ColdMetrics
-from mailraft.wire import errors
-from mailraft.wire.encryption import (
+from mailraft.objects.encryption import (
     SEGMENT_BYTES,
     DecryptionError,
     NewerEncryptionError,
     UnknownKeyError,
 )
-from mailraft.wire.object_storage import BucketError, ObjectMissingError
+from mailraft.objects.s3 import BucketError, ObjectMissingError
+from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
 

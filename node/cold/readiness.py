@@ -23,14 +23,14 @@ from mailraft.node.common.interfaces import (
     get_node_number,
     is_witness,
 )
-from mailraft.wire.channels import ChannelCache
-from mailraft.wire.encryption import (
+from mailraft.objects.encryption import (
     DecryptionError,
     KeyRing,
     NewerEncryptionError,
     UnknownKeyError,
 )
-from mailraft.wire.object_storage import Bucket, BucketError, ObjectMissingError
+from mailraft.objects.s3 import Bucket, BucketError, ObjectMissingError
+from mailraft.wire.channels import ChannelCache
 
 # The result of a check is reused for this long, so that a node with many shards sends few requests.
 SUCCESS_S, FAILURE_S = 30.0, 2.0

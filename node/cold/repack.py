@@ -11,7 +11,7 @@ from mailraft.node.cold.collector import needs_repack
 from mailraft.node.cold.pack_reader import SCAN_ROWS, PackReader
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.mailstore.cold import rows
-from mailraft.wire.object_storage import BucketError
+from mailraft.objects.s3 import BucketError
 
 SOURCE_PACKS_MAX = 16  # One step reads at most this many packs.
 

@@ -11,8 +11,8 @@ from mailraft.internal.v1 import cold_pb2
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.replica.shard import Replica
-from mailraft.wire.encryption import HEADER_BYTES, KeyRing, read_key_id
-from mailraft.wire.object_storage import Bucket, ObjectMissingError
+from mailraft.objects.encryption import HEADER_BYTES, KeyRing, read_key_id
+from mailraft.objects.s3 import Bucket, ObjectMissingError
 
 _SCANNED_PACKS_MAX = 100
 

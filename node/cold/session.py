@@ -14,8 +14,8 @@ from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.common.metrics import ColdMetrics
 from mailraft.node.replica.shard import Replica
-from mailraft.wire.encryption import KeyRing
-from mailraft.wire.object_storage import Bucket, BucketError
+from mailraft.objects.encryption import KeyRing
+from mailraft.objects.s3 import Bucket, BucketError
 
 COMMAND_DEADLINE_S = 30.0
 

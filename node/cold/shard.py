@@ -14,9 +14,9 @@ from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdContext, LeaderSe
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.replica.shard import Replica
+from mailraft.objects.s3 import BucketError
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors
-from mailraft.wire.object_storage import BucketError
 
 log = logging.getLogger(__name__)
 

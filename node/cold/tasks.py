@@ -19,9 +19,9 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.objects.encryption import KeyRing
+from mailraft.objects.s3 import Bucket
 from mailraft.wire.channels import ChannelCache
-from mailraft.wire.encryption import KeyRing
-from mailraft.wire.object_storage import Bucket
 
 # The rate limit of a node whose event loop is not lagging. Each body is parsed for its summary.
 BODIES_PER_S = 2_000

@@ -16,8 +16,8 @@ from mailraft.node.cold.ranges import PackObject
 from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdStepError, LeaderSession
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.cold.rows import Position
+from mailraft.objects.encryption import NewerEncryptionError, UnknownKeyError, read_key_id
 from mailraft.v1 import common_pb2
-from mailraft.wire.encryption import NewerEncryptionError, UnknownKeyError, read_key_id
 
 _ROWS_PER_SLICE = 256  # The event loop runs other tasks after this many rows.
 

@@ -20,9 +20,9 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.node.repair.pack_check import PackCheck, read_pack
+from mailraft.objects.encryption import NewerEncryptionError, UnknownKeyError
+from mailraft.objects.s3 import ObjectMissingError
 from mailraft.wire import bodies, errors
-from mailraft.wire.encryption import NewerEncryptionError, UnknownKeyError
-from mailraft.wire.object_storage import ObjectMissingError
 
 log = logging.getLogger(__name__)
 

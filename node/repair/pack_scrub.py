@@ -11,8 +11,8 @@ from mailraft.node.mailstore.cold import rows
 from mailraft.node.repair import pack_repair
 from mailraft.node.repair.pack_check import LostPack, PackCheck
 from mailraft.node.replica.shard import Replica
+from mailraft.objects.s3 import BucketError
 from mailraft.wire import errors
-from mailraft.wire.object_storage import BucketError
 
 log = logging.getLogger(__name__)
 

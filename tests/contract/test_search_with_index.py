@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.system.search_index.run import run_task
 
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 
 CJK = (
     "Subject: 会議の資料\r\n\r\n明日の会\r\n議は十時です。ﾃﾞｰﾀ\r\n",

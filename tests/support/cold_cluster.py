@@ -23,7 +23,7 @@ from prometheus_client import CollectorRegistry
 from mailraft.client import AsyncClient
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold.access import ColdOptions
 from mailraft.node.cold.shard import ColdShard
@@ -36,10 +36,10 @@ from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.housekeeper import Housekeeper
 from mailraft.node.server import NodeOptions, NodeServer
+from mailraft.objects.encryption import EncryptionKey, KeyRing
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.encryption import EncryptionKey, KeyRing
 from memory_bucket import MemoryBucket
 from three_nodes import wait_until
 

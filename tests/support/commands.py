@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 DEADLINE_S = 300.0
 COMMAND = (sys.executable, "-P", "-m", "mailraft.cluster.cli")

@@ -21,9 +21,9 @@ from typer.testing import CliRunner
 from mailraft.client import Client
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.child import ChildProcess
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ChildProcess
 from mailraft.cluster.process import settings
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.server.access import Role

@@ -12,10 +12,10 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
+from mailraft.accounts.scripts.error_log import read_failures
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient, Consistency, paths
-from mailraft.gateway.filtering.error_log import read_failures
 from mailraft.gateway.filtering.options import FilterOptions
-from mailraft.gateway.filtering.scripts import AccountScripts
 from mailraft.gateway.outgoing.smtp import SmtpEnvelope
 from mailraft.gateway.server import Gateway, GatewayOptions
 

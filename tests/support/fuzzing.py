@@ -14,7 +14,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 
 INPUTS_DEFAULT = 3_000  # inputs per target in `make test`; `make fuzz` uses more
 INPUT_MAX_BYTES = 256 * 1024

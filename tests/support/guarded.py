@@ -17,8 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ENV_PREFIX, ChildProcess
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.child import ENV_PREFIX, ChildProcess
 from unpickling_guard import ARMED, UNPICKLED
 
 GUARD = Path(__file__).with_name("unpickling_guard.py")

@@ -11,6 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
@@ -22,7 +23,6 @@ from mailraft.gateway.auth.logins import (
     LoginCredentials,
     LoginManager,
 )
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.imap import ImapServer, ImapSettings
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.node.services.base import BoundService, NodeBackend, create_grpc_handler

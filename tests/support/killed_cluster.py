@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import account_snapshot
 from grpc_driver import OnDemandLoop
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from plain_stubs import ClusterStubs
 
 T = TypeVar("T")

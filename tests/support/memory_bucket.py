@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 
-from mailraft.wire.object_storage import ObjectChangedError, ObjectMissingError, StoredObject
+from mailraft.objects.s3 import ObjectChangedError, ObjectMissingError, StoredObject
 
 
 class MemoryBucket:

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops import metrics
-from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.internal.v1 import peer_service_pb2, raft_pb2
 from mailraft.node.peers.framing import encode_frame
 from mailraft.wire import feature_levels

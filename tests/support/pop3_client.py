@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginManager
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.pop3.server import Pop3Server
 from mailraft.gateway.pop3.settings import Pop3Options
 from managesieve_client import PASSWORD

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops import metrics
-from mailraft.cluster.ops.local import ports
-from mailraft.wire.aws_config import load_aws_config
-from mailraft.wire.object_storage import BucketUnavailableError, S3Bucket
+from mailraft.objects.aws_config import load_aws_config
+from mailraft.objects.s3 import BucketUnavailableError, S3Bucket
 
 # .ci/run installs SeaweedFS here.
 INSTALLED = Path(__file__).parents[2] / "build/seaweedfs/bin/weed"

@@ -17,8 +17,8 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from mailraft.cluster.cli import app
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports
 from mailraft.cluster.setup import program
 from mailraft.cluster.setup.installer.archive import Bundle
 from mailraft.cluster.setup.installer.manifest import Service

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from mailraft.gateway.sieve import (
+from mailraft.sieve import (
     CAPABILITIES,
     Context,
     Message,

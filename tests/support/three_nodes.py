@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from mailraft.client import AsyncClient
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 from mailraft.node.common.interfaces import WITNESS_BIT, ApplyResult, Effect, Entry, Put
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.store import Store

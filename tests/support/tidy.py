@@ -22,6 +22,12 @@ PACKAGES = {
     "mailraft.node": "node",
     "mailraft.router": "router",
     "mailraft.client": "client",
+    "mailraft.common": "common",
+    "mailraft.objects": "objects",
+    "mailraft.passwords": "passwords",
+    "mailraft.sieve": "sieve",
+    "mailraft.accounts": "accounts",
+    "mailraft.migrate": "migrate",
     "mailraft.gateway": "gateway",
     "mailraft.cluster": "cluster",
 }

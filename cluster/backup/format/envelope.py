@@ -6,7 +6,7 @@ import enum
 import hashlib
 
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.wire import encryption
+from mailraft.objects import encryption
 
 FORMAT = 1
 _MAGIC = b"mailraft-backup"

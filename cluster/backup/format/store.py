@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from mailraft.cluster import private_files
 from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.common import private_files
 
 _HIDDEN = "."  # The name prefix of temporary files and of the lock file.
 ENCRYPTION_MARKER = "encryption"  # This file exists only in an encrypted store.

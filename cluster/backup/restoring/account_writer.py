@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from mailraft.accounts.keywords import KeywordSpellings, parse_spellings
 from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency, MailboxRole
 from mailraft.client.results import NewMessage
@@ -21,7 +22,6 @@ from mailraft.cluster.backup.restoring.account import AccountSnapshot
 from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.mailboxes import MailboxPlan
 from mailraft.cluster.backup.restoring.uidls import restore_uidls
-from mailraft.gateway.common.keywords import KeywordSpellings, parse_spellings
 from mailraft.internal.v1 import record_pb2
 from mailraft.v1 import message_pb2
 from mailraft.wire import errors, limits, tokens

@@ -5,6 +5,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
+from mailraft.accounts import documents
+from mailraft.accounts.document_batches import write_in_batches
+from mailraft.accounts.lessons import LESSONS_PREFIX
+from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -12,13 +17,8 @@ from mailraft.client import (
     DocumentChange,
     PutDocument,
 )
-from mailraft.cluster import documents
 from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_document
 from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult, RestorePolicy
-from mailraft.gateway.common.document_batches import write_in_batches
-from mailraft.gateway.filtering.scripts import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
-from mailraft.gateway.learning.lessons import LESSONS_PREFIX
-from mailraft.gateway.queue.entries import now_ms
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.queries.documents import scan_documents
 from mailraft.v1 import document_pb2

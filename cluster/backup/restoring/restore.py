@@ -13,7 +13,7 @@ from google.protobuf.json_format import ParseDict
 
 from mailraft.client import AsyncClient
 from mailraft.client.ids import request_ids
-from mailraft.cluster.backup.concurrency import call_store, enter_store, run_concurrently
+from mailraft.cluster.backup.concurrency import call_store, enter_store
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
@@ -35,6 +35,7 @@ from mailraft.cluster.backup.restoring.documents import DocumentWriter
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_logins
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2

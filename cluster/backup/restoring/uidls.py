@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from mailraft.accounts.uidls.preserving import assign_uidls
+from mailraft.accounts.uidls.saved_uidls import SavedUidl, format_prefix, parse_document
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_document
-from mailraft.cluster.pop3_uidls import assign_uidls
-from mailraft.gateway.pop3.saved_uidls import SavedUidl, format_prefix, parse_document
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.queries.documents import scan_documents
 from mailraft.v1 import common_pb2, message_pb2

@@ -22,8 +22,8 @@ from mailraft.cluster.backup.format.store import (
 )
 from mailraft.cluster.backup.stores.lease import LEASE_NAME, StoreLease
 from mailraft.cluster.errors import ClusterError
-from mailraft.wire import object_storage
-from mailraft.wire.object_storage import Bucket, BucketError, ObjectChangedError, ObjectMissingError
+from mailraft.objects import s3 as object_storage
+from mailraft.objects.s3 import Bucket, BucketError, ObjectChangedError, ObjectMissingError
 
 # After this time, a prune cancels an unfinished backup and deletes its chunks.
 ABANDONED_AFTER_S = 7 * 24 * 3600

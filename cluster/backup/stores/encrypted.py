@@ -15,7 +15,7 @@ from mailraft.cluster.backup.format.envelope import (
 from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupReservation, BackupStore
 from mailraft.cluster.backup.stores.key_file import load_keys, remove_key
 from mailraft.cluster.errors import ClusterError
-from mailraft.wire import encryption
+from mailraft.objects import encryption
 
 _MARKER_CONTENT = b"This backup store is encrypted.\n"
 

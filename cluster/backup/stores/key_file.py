@@ -9,10 +9,10 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
-from mailraft.cluster import private_files
 from mailraft.cluster.backup.format.envelope import BackupKeyError
 from mailraft.cluster.backup.format.store import sync_directory
-from mailraft.wire.encryption import EncryptionKey, KeyPurposeError, KeyRing
+from mailraft.common import private_files
+from mailraft.objects.encryption import EncryptionKey, KeyPurposeError, KeyRing
 
 _SIZE_BYTES_MAX = 1 << 20
 

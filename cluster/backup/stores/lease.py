@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from mailraft.cluster.backup.format.store import StoreBusyError
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.errors import ClusterError
-from mailraft.wire.object_storage import (
+from mailraft.objects.s3 import (
     Bucket,
     BucketError,
     BucketUnavailableError,

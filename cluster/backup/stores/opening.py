@@ -15,10 +15,10 @@ from mailraft.cluster.backup.stores.encrypted import (
 )
 from mailraft.cluster.backup.stores.key_file import load_keys
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.ops.dry_run import check_writable
-from mailraft.wire.aws_config import AwsConfigError, load_aws_config
-from mailraft.wire.encryption import PURPOSE_BACKUPS
-from mailraft.wire.object_storage import BucketError, S3Bucket, parse_url
+from mailraft.common.private_files import check_writable
+from mailraft.objects.aws_config import AwsConfigError, load_aws_config
+from mailraft.objects.encryption import PURPOSE_BACKUPS
+from mailraft.objects.s3 import BucketError, S3Bucket, parse_url
 
 
 def open_backup_store(location: str, key_file: Path | None, *, create: bool = False) -> BackupStore:

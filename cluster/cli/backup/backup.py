@@ -27,7 +27,7 @@ from mailraft.cluster.cli.output import (
 )
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.progress import show_progress
+from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
     from mailraft.cluster.backup.format.manifest import BackupManifest

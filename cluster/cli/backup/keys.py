@@ -10,7 +10,7 @@ import typer
 from mailraft.cluster.cli.backup.options import RequiredKeyFileOption, StoreOption
 from mailraft.cluster.cli.output import Output, OutputOption, emit, print_result, report_errors
 from mailraft.cluster.cli.session import DryRunOption
-from mailraft.cluster.ops.dry_run import check_writable
+from mailraft.common.private_files import check_writable
 
 app = typer.Typer(rich_markup_mode=None)
 
@@ -32,7 +32,7 @@ def create_key(
     Example: mailraft backup create-key --key-file backup.key
     """
     from mailraft.cluster.backup.stores.key_file import check_absent, create_key_file
-    from mailraft.wire.encryption import PURPOSE_BACKUPS, PURPOSE_COLD_STORAGE
+    from mailraft.objects.encryption import PURPOSE_BACKUPS, PURPOSE_COLD_STORAGE
 
     purpose = PURPOSE_COLD_STORAGE if cold else PURPOSE_BACKUPS
     with report_errors(output):

@@ -25,7 +25,7 @@ from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.progress import show_progress
+from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
     from mailraft.cluster.backup.restoring.restore import RestoreTarget

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.accounts.dry_run import check_new_account
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.mail import login, lookup, references, renaming, sessions, tables
 from mailraft.cluster.cli.output import (
@@ -23,14 +24,13 @@ from mailraft.cluster.cli.password_input import PasswordStdinOption
 from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes, parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.ops.dry_run import check_new_account
-from mailraft.cluster.progress import show_progress
+from mailraft.common.progress import show_progress
 from mailraft.wire import feature_levels
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 if TYPE_CHECKING:
+    from mailraft.accounts.aliases.references import AliasChange
     from mailraft.client import AsyncClient
-    from mailraft.cluster.ops.alias_references import AliasChange
     from mailraft.v1 import account_pb2
 
 app = typer.Typer(
@@ -289,8 +289,8 @@ async def delete(
 
 
 async def _count_queued_mails(client: AsyncClient, account: account_pb2.Account) -> int:
-    from mailraft.cluster.documents import is_queued_mail
-    from mailraft.gateway.queue.entries import PREFIX
+    from mailraft.accounts.documents import is_queued_mail
+    from mailraft.accounts.queue.entries import PREFIX
 
     # A cluster that is older than 0.5.0 reports no documents, and cannot list them.
     if not account.documents:

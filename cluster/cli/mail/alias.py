@@ -45,7 +45,7 @@ async def set_(
 
     Example: mailraft alias set info@example.org alice bob
     """
-    from mailraft.cluster.ops import alias_table
+    from mailraft.accounts.aliases import table as alias_table
 
     name = await alias_table.set_alias(session.client, alias, targets, force=force, dry_run=dry_run)
     session.print_result(
@@ -65,7 +65,7 @@ async def list_aliases(
 
     Example: mailraft alias list alice
     """
-    from mailraft.cluster.ops import alias_table
+    from mailraft.accounts.aliases import table as alias_table
 
     entries = await alias_table.list_aliases(session.client, account)
     documents = [{"alias": name, "targets": targets} for name, targets in entries]
@@ -87,7 +87,7 @@ async def delete_alias(
 
     Example: mailraft alias delete info@example.org
     """
-    from mailraft.cluster.ops import alias_table
+    from mailraft.accounts.aliases import table as alias_table
 
     name, targets = await alias_table.delete_alias(session.client, alias, dry_run=dry_run)
     session.print_result(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)

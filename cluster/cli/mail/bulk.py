@@ -9,12 +9,12 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from mailraft.cluster.backup.concurrency import run_concurrently
 from mailraft.cluster.cli.mail.query import MessageQuery, parse
 from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError, UnreachableError
-from mailraft.cluster.progress import show_progress
+from mailraft.common.concurrency import run_concurrently
+from mailraft.common.progress import show_progress
 from mailraft.wire import errors
 from mailraft.wire.limits import PAGE_SIZE_MAX
 

@@ -19,7 +19,7 @@ from mailraft.cluster.cli.mail.selection import MessageSelection, build_uid_set,
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.progress import show_progress
+from mailraft.common.progress import show_progress
 from mailraft.v1 import mailbox_pb2
 
 # The batch size of one write. It is limited so that other clients' writes can run between batches.

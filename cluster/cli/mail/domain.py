@@ -12,10 +12,10 @@ import typer
 from mailraft.cluster.cli.mail import renaming
 from mailraft.cluster.cli.output import emit, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
-from mailraft.cluster.progress import show_progress
+from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.alias_references import AliasChange
+    from mailraft.accounts.aliases.references import AliasChange
 
 app = typer.Typer(help="Domains: list, rename.", no_args_is_help=True, rich_markup_mode=None)
 
@@ -29,8 +29,8 @@ async def list_(session: CommandSession) -> None:
 
     Example: mailraft domain list
     """
-    from mailraft.cluster.ops.alias_references import list_entries
-    from mailraft.cluster.ops.domains import get_domain
+    from mailraft.accounts.aliases.references import list_entries
+    from mailraft.accounts.copy.domains import get_domain
 
     entries = await list_entries(session.client)
     accounts = Counter(get_domain(each.name) for each in entries if each.is_account)
@@ -66,7 +66,7 @@ async def rename(
 
     Example: mailraft domain rename example.org example.com
     """
-    from mailraft.cluster.ops.domains import DomainRename
+    from mailraft.accounts.copy.domains import DomainRename
 
     plan = await DomainRename.plan(session.client, old, new)
     counts = f"accounts={len(plan.accounts)} aliases={len(plan.aliases)}"

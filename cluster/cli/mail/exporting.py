@@ -13,7 +13,7 @@ from mailraft.cluster.cli.mail.uidl_options import GatewayUidlFormatOption, chec
 from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.cluster.migrate.files import (
+from mailraft.migrate.files import (
     HIDDEN_INDEX_NAME,
     INDEX_NAME,
     ExportFormat,
@@ -22,7 +22,7 @@ from mailraft.cluster.migrate.files import (
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.cluster.migrate.exports.exporter import ExportReport
+    from mailraft.migrate.exports.exporter import ExportReport
 
 
 @client_command
@@ -72,7 +72,7 @@ async def export(
 
     Example: mailraft mail export alice backup --format mbox
     """
-    from mailraft.cluster.migrate.exports.exporter import Exporter, ExportReport, open_target
+    from mailraft.migrate.exports.exporter import Exporter, ExportReport, open_target
 
     uidl_format = check_uidl_format(pop3_uidl_format, for_new_mail=True)
     pattern = bulk.choose_pattern(every=every, match=match)

@@ -13,16 +13,16 @@ from typing import cast
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.migrate.files import MboxDialect
-from mailraft.cluster.migrate.imports.documents import find_document_file
-from mailraft.cluster.migrate.imports.dry_run import DryRunClient
-from mailraft.cluster.migrate.imports.importer import Importer
-from mailraft.cluster.migrate.imports.report import ImportReport
-from mailraft.cluster.migrate.imports.state import ImportState, UidlOptions, choose_state_path
-from mailraft.cluster.migrate.sources.imap import open_server
-from mailraft.cluster.migrate.sources.reading import FileSource, check_source_exists
-from mailraft.cluster.migrate.sources.sieve_scripts import find_scripts, read_scripts
-from mailraft.cluster.progress import show_progress
+from mailraft.common.progress import show_progress
+from mailraft.migrate.files import MboxDialect
+from mailraft.migrate.imports.documents import find_document_file
+from mailraft.migrate.imports.dry_run import DryRunClient
+from mailraft.migrate.imports.importer import Importer
+from mailraft.migrate.imports.report import ImportReport
+from mailraft.migrate.imports.state import ImportState, UidlOptions, choose_state_path
+from mailraft.migrate.sources.imap import open_server
+from mailraft.migrate.sources.reading import FileSource, check_source_exists
+from mailraft.migrate.sources.sieve_scripts import find_scripts, read_scripts
 from mailraft.wire import errors
 
 

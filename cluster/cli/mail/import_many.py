@@ -14,9 +14,9 @@ from mailraft.cluster.cli.mail.import_account import ImportOptions, import_accou
 from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError, FileError, SettingsError
-from mailraft.cluster.migrate.imports.report import ImportReport
-from mailraft.cluster.migrate.sources.imap_login import obtain_secret
-from mailraft.cluster.migrate.sources.template import LocationTemplate
+from mailraft.migrate.imports.report import ImportReport
+from mailraft.migrate.sources.imap_login import obtain_secret
+from mailraft.migrate.sources.template import LocationTemplate
 
 # Each import has several writes in flight, and buffers their messages.
 CONCURRENT_IMPORTS = 4

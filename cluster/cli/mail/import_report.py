@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession
-from mailraft.cluster.migrate.imports.report import ImportReport
 from mailraft.cluster.released_texts import to_released_import_reason
+from mailraft.migrate.imports.report import ImportReport
 
 LISTED_FILES_MAX = 3  # The most file names to print for each reason for ignoring files.
 _MESSAGE_COUNTS = ("found", "imported", "before", "changed", "gone", "expunged")

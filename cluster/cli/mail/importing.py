@@ -19,7 +19,7 @@ from mailraft.cluster.cli.output import fail
 from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.cluster.migrate.files import MboxDialect
+from mailraft.migrate.files import MboxDialect
 
 
 @client_command

@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
+from mailraft.accounts.dry_run import check_password_change
 from mailraft.cluster.cli.mail import references, sessions
 from mailraft.cluster.cli.output import Output, emit, print_text
 from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.cluster.ops.dry_run import check_password_change
 
 
 @client_command
@@ -72,7 +72,7 @@ async def password(
 
 def read_hash(label: str, *, stdin: bool, hash_of_user: str = "") -> str:
     """Read a password and hash it. If hash_of_user names a user, the input is that user's hash."""
-    from mailraft.wire import passwords
+    from mailraft.passwords import hashes as passwords
 
     if stdin:
         text = read_password_line()
@@ -110,8 +110,8 @@ async def import_(
 
     Example: mailraft account import /etc/dovecot/users --create
     """
-    from mailraft.cluster.ops import passwd_file
-    from mailraft.cluster.ops.account_import import AccountImport
+    from mailraft.accounts.logins import passwd_file
+    from mailraft.accounts.logins.importing import AccountImport
 
     entries = passwd_file.parse(file.read_bytes())
     report = await AccountImport(session.client, create=create, dry_run=dry_run).run(entries)

@@ -35,7 +35,7 @@ async def resolve(
 
     Example: mailraft account resolve info@example.org
     """
-    from mailraft.gateway.common.addresses import AddressResolver, ExternalTargetError
+    from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
 
     resolver = AddressResolver(session.client, domains or ())
     try:
@@ -68,7 +68,7 @@ async def check_password(
 
     Example: mailraft account check-password alice@example.org
     """
-    from mailraft.gateway.common.addresses import AddressResolver
+    from mailraft.accounts.addresses.resolver import AddressResolver
 
     account = await AddressResolver(session.client, domains or ()).find_login_account(user)
     if not account:

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from mailraft.accounts.dry_run import check_new_account, check_quota
 from mailraft.client import MessageOrder, MessageView, Recipient, RecipientReceipt
 from mailraft.cluster.cli.mail import change, exporting, importing, message_format, searching, watch
 from mailraft.cluster.cli.mail.account import AccountArgument
@@ -19,7 +20,6 @@ from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.cluster.ops.dry_run import check_new_account, check_quota
 from mailraft.v1 import message_pb2, message_service_pb2
 from mailraft.wire import errors, tokens
 from mailraft.wire.limits import UPLOAD_MAX_BYTES

@@ -14,8 +14,8 @@ from mailraft.cluster.errors import NotConfirmedError, SettingsError
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
+    from mailraft.accounts.queue.admin import ListedEntry
     from mailraft.client import AsyncClient
-    from mailraft.gateway.queue.admin import ListedEntry
 
 app = typer.Typer(
     help="List, flush and delete queued outgoing mail.", no_args_is_help=True, rich_markup_mode=None
@@ -71,7 +71,7 @@ async def flush_queue(
 
     Example: mailraft queue flush
     """
-    from mailraft.gateway.queue import admin
+    from mailraft.accounts.queue import admin
 
     selected = await _select(session, ids, account)
     await _apply(session, "flushed", admin.flush_entry, selected, dry=dry_run)
@@ -92,7 +92,7 @@ async def delete_entries(
 
     Example: mailraft queue delete 5f0c2a9e41d7b368
     """
-    from mailraft.gateway.queue import admin
+    from mailraft.accounts.queue import admin
 
     if not ids and not account:
         raise SettingsError("no entry was selected", "give the ID of an entry, or --account")
@@ -110,7 +110,7 @@ async def _select(
     session: CommandSession, ids: list[str] | None, account: str
 ) -> list[ListedEntry]:
     """Return the entries that have the given IDs, or all entries, oldest first."""
-    from mailraft.gateway.queue import admin
+    from mailraft.accounts.queue import admin
 
     listing = admin.list_entries(session.client, KINDS, account)
     found = {each.ref: each async for each in listing if not ids or each.ref.entry_id in ids}

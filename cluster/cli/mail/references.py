@@ -12,7 +12,7 @@ from mailraft.cluster.cli.session import CommandSession
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.alias_references import AliasChange, AliasReferences
+    from mailraft.accounts.aliases.references import AliasChange, AliasReferences
 
 DomainsOption = Annotated[
     list[str] | None,
@@ -27,7 +27,7 @@ DomainsOption = Annotated[
 
 async def load(session: CommandSession, domains: Iterable[str] = ()) -> AliasReferences:
     """Read all alias targets, or warn if the certificate is not permitted to list aliases."""
-    from mailraft.cluster.ops.alias_references import AliasReferences
+    from mailraft.accounts.aliases.references import AliasReferences
 
     try:
         return await AliasReferences.load(session.client, domains)
@@ -44,7 +44,7 @@ async def load_for_warnings(session: CommandSession) -> AliasReferences:
 
     Errors are only printed, because a warning must not make a command depend on every shard.
     """
-    from mailraft.cluster.ops.alias_references import AliasReferences
+    from mailraft.accounts.aliases.references import AliasReferences
 
     try:
         return await load(session)

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from mailraft.cluster.cli.output import print_text
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError
-from mailraft.cluster.progress import ProgressBar
+from mailraft.common.progress import ProgressBar
 from mailraft.wire import errors
 
 if TYPE_CHECKING:
+    from mailraft.accounts.aliases.references import AliasChange
     from mailraft.client import AsyncClient
-    from mailraft.cluster.ops.alias_references import AliasChange
 
 
 async def choose_password_client(session: CommandSession, account: str) -> AsyncClient:
@@ -42,7 +42,7 @@ async def rename_account(
 
     If the rename fails, this prints what it has left behind.
     """
-    from mailraft.cluster.ops.rename import AccountRename
+    from mailraft.accounts.copy.rename import AccountRename
 
     renaming = AccountRename(session.client, old, new, bar, operator, plan_aliases)
     try:

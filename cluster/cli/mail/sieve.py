@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from mailraft.accounts.scripts import script_errors
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import Output, emit, emit_json, fail, print_text, sanitize
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.gateway.filtering import script_errors
 
 if TYPE_CHECKING:
-    from mailraft.gateway.filtering.scripts import AccountScripts
-    from mailraft.gateway.sieve import Script
+    from mailraft.accounts.scripts.store import AccountScripts
+    from mailraft.sieve import Script
 
 app = typer.Typer(
     help="Manage and test the Sieve scripts of an account.",
@@ -68,14 +68,14 @@ def _report_refusals(session: CommandSession) -> Iterator[None]:
 
 
 def _open_scripts(session: CommandSession, account: str, dry_run: bool = False) -> AccountScripts:
-    from mailraft.gateway.filtering.scripts import AccountScripts
+    from mailraft.accounts.scripts.store import AccountScripts
 
     return AccountScripts(session.client, account, dry_run=dry_run)
 
 
 def _read_script_file(file: Path) -> bytes:
     """Return the bytes of a script file, or of standard input if the path is "-"."""
-    from mailraft.gateway.filtering.validation import SCRIPT_MAX_BYTES
+    from mailraft.accounts.scripts.validation import SCRIPT_MAX_BYTES
 
     max_bytes = 4 * (SCRIPT_MAX_BYTES + 1)  # The file may be UTF-32.
     if str(file) == "-":
@@ -279,7 +279,7 @@ async def _compile_chosen_script(
     session: CommandSession, account: str, name: str | None, file: Path | None
 ) -> Script | None:
     """Compile the script file or the stored script that was specified, if any."""
-    from mailraft.gateway.filtering.validation import compile_in_thread, decode_script_file
+    from mailraft.accounts.scripts.validation import compile_in_thread, decode_script_file
 
     if file is not None:
         return await compile_in_thread(decode_script_file(_read_script_file(file)), file.name)
@@ -295,7 +295,7 @@ async def list_errors(session: CommandSession, account: AccountArgument) -> None
 
     Example: mailraft sieve errors alice
     """
-    from mailraft.gateway.filtering.error_log import read_failures
+    from mailraft.accounts.scripts.error_log import read_failures
 
     failures = await read_failures(session.client, account)
     emit(

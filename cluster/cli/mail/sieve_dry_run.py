@@ -8,7 +8,7 @@ from typing import Any
 
 from mailraft.cluster.cli.output import Output, emit_json, print_text
 from mailraft.gateway.filtering.dry_run import DryRun
-from mailraft.gateway.sieve import Action, MarkDuplicate, Message, Redirect, Reject, Store, Vacation
+from mailraft.sieve import Action, MarkDuplicate, Message, Redirect, Reject, Store, Vacation
 
 
 def guess_envelope(raw: bytes) -> tuple[str, str]:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from mailraft.cluster import private_files
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import (
     CommandSession,
@@ -17,11 +16,12 @@ from mailraft.cluster.cli.session import (
     client_command,
 )
 from mailraft.cluster.errors import ExitCode, FileError, SettingsError
-from mailraft.cluster.progress import show_progress
+from mailraft.common import private_files
+from mailraft.common.progress import show_progress
 from mailraft.wire.limits import PAGE_SIZE_MAX
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.export_report import ExportedTable
+    from mailraft.accounts.export_report import ExportedTable
 
 DestinationArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The file to write.")]
 ReplaceOption = Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")]
@@ -56,8 +56,8 @@ async def import_aliases(
 
     Example: mailraft alias import /etc/postfix/virtual
     """
-    from mailraft.cluster.ops import alias_file
-    from mailraft.cluster.ops.alias_import import AliasImport
+    from mailraft.accounts.aliases import alias_file
+    from mailraft.accounts.aliases.importing import AliasImport
 
     _check_domains([domain] if domain else [])
     content = file.read_bytes()
@@ -102,7 +102,7 @@ async def export_aliases(
 
     Example: mailraft alias export virtual --domain example.org
     """
-    from mailraft.cluster.ops import alias_export
+    from mailraft.accounts.aliases import exporting as alias_export
 
     _check_domains(domains or [])
     _check_destination(file, force=force)
@@ -131,8 +131,8 @@ async def export_accounts(
 
     Example: mailraft account export users
     """
+    from mailraft.accounts.logins import exporting as account_export
     from mailraft.client import Consistency
-    from mailraft.cluster.ops import account_export
 
     _check_destination(file, force=force)
     listing = session.client.list_accounts(
@@ -145,7 +145,7 @@ async def export_accounts(
 
 
 def _check_domains(domains: list[str]) -> None:
-    from mailraft.gateway.common.address_syntax import is_valid_domain
+    from mailraft.accounts.addresses.syntax import is_valid_domain
 
     for domain in domains:
         if not is_valid_domain(domain):

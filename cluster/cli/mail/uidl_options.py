@@ -9,7 +9,7 @@ import typer
 from mailraft.cluster.errors import SettingsError
 
 if TYPE_CHECKING:
-    from mailraft.cluster.migrate.imports.state import ImportState, UidlOptions
+    from mailraft.migrate.imports.state import ImportState, UidlOptions
 
 IMAP_UIDL_NOTE = (
     "IMAP does not reveal POP3 UIDLs that the server has saved, as Dovecot does with "
@@ -46,7 +46,7 @@ GatewayUidlFormatOption = Annotated[
 
 def check_uidl_format(template: str, *, for_new_mail: bool = False) -> str:
     """Return the value of --pop3-uidl-format. Raises SettingsError if it is invalid."""
-    from mailraft.gateway.pop3.uidl_format import DEFAULT_FORMAT, UidlFormat
+    from mailraft.accounts.uidls.uidl_format import DEFAULT_FORMAT, UidlFormat
 
     try:
         parsed = UidlFormat(template or DEFAULT_FORMAT)
@@ -59,7 +59,7 @@ def check_uidl_format(template: str, *, for_new_mail: bool = False) -> str:
 
 def build_uidl_options(template: str, reuse_xuidl: bool) -> UidlOptions | None:
     """Return the UIDL options of an import, or None if those of earlier runs apply."""
-    from mailraft.cluster.migrate.imports.state import UidlOptions
+    from mailraft.migrate.imports.state import UidlOptions
 
     if not (template or reuse_xuidl):
         return None
@@ -68,7 +68,7 @@ def build_uidl_options(template: str, reuse_xuidl: bool) -> UidlOptions | None:
 
 def needs_guids(state: ImportState) -> bool:
     """Return whether the UIDL format of an import contains %g."""
-    from mailraft.gateway.pop3.uidl_format import UidlFormat
+    from mailraft.accounts.uidls.uidl_format import UidlFormat
 
     template = state.get_uidl_options().uidl_format
     return bool(template) and "g" in UidlFormat(template).variables

@@ -14,7 +14,7 @@ from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_com
 from mailraft.cluster.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.bundle import DebugBundle
+    from mailraft.cluster.doctor.bundle import DebugBundle
 
 app = typer.Typer(
     help="Collect diagnostic data for support: bundle.", no_args_is_help=True, rich_markup_mode=None
@@ -92,9 +92,9 @@ async def bundle(
 async def _collect_bundle(
     session: CommandSession, redact: bool, configs: list[Path] | None, logs: list[Path] | None
 ) -> DebugBundle:
-    from mailraft.cluster.ops import bundle as bundle_ops
-    from mailraft.cluster.ops.bundle import DebugBundle
-    from mailraft.cluster.ops.redaction import Redactor
+    from mailraft.cluster.doctor import bundle as bundle_ops
+    from mailraft.cluster.doctor.bundle import DebugBundle
+    from mailraft.cluster.doctor.redaction import Redactor
 
     local = configs is None and logs is None
     if configs is None:
@@ -189,7 +189,7 @@ def _build_host_placeholders(cluster_map: Any) -> dict[str, str]:
 
 
 def _find_audit_file(config: Path) -> Path | None:
-    from mailraft.cluster.ops.bundle import find_audit_file
+    from mailraft.cluster.doctor.bundle import find_audit_file
 
     try:
         return find_audit_file(config)
@@ -199,7 +199,7 @@ def _find_audit_file(config: Path) -> Path | None:
 
 async def _fetch_metrics(configs: list[Path]) -> dict[str, str | None]:
     """Fetch the /metrics page of each process that these configuration files describe."""
-    from mailraft.cluster.ops.bundle import get_process_name
+    from mailraft.cluster.doctor.bundle import get_process_name
     from mailraft.cluster.ops.metrics import fetch_page
     from mailraft.cluster.process import settings
 

@@ -10,7 +10,7 @@ import typer
 
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.dry_run import check_writable
+from mailraft.common.private_files import check_writable
 
 SECONDS_MAX = 60.0
 

@@ -13,7 +13,7 @@ from mailraft.cluster.cli.connect import LOCAL_DIRECTORY, ClusterConnection
 from mailraft.cluster.cli.output import Output, emit_json
 from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.ops.local import runfile
+from mailraft.cluster.local import runfile
 
 if TYPE_CHECKING:
     from rich.console import Console

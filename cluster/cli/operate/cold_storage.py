@@ -15,7 +15,7 @@ from mailraft.cluster.cli.quantities import parse_duration_argument
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ColdNotReadyError, ExitCode, SettingsError
 from mailraft.cluster.ops.cold_storage import ColdStatus, ColdStorageAdmin
-from mailraft.cluster.progress import show_steps
+from mailraft.common.progress import show_steps
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.v1 import admin_pb2
 

@@ -20,7 +20,7 @@ from mailraft.cluster.cli.output import (
 )
 from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.local.runfile import RUN_FILE
+from mailraft.cluster.local.runfile import RUN_FILE
 from mailraft.cluster.setup.installer import paths
 
 SETTINGS_DIRECTORY = Path(paths.SETTINGS_DIRECTORY)

@@ -16,7 +16,7 @@ from mailraft.cluster.cli.output import (
     report_errors,
 )
 from mailraft.cluster.cli.session import DryRunOption
-from mailraft.cluster.ops.dry_run import check_writable
+from mailraft.common.private_files import check_writable
 
 if TYPE_CHECKING:
     from mailraft.cluster.process.settings import (

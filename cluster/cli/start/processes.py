@@ -78,7 +78,7 @@ def gateway(config: ConfigOption = None, with_parent: ParentOption = False) -> N
 
 
 def _run(kind: type[S], config: Path | None, with_parent: bool, run: Callable[[S], int]) -> None:
-    from mailraft.cluster.ops.local import child
+    from mailraft.cluster.local import child
     from mailraft.cluster.process import settings
 
     if with_parent:

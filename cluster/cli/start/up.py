@@ -18,8 +18,8 @@ from mailraft.cluster.errors import NotReadyError, SettingsError
 from mailraft.cluster.process.log_level import LogLevel
 
 if TYPE_CHECKING:
-    from mailraft.cluster.ops.local.child import ChildProcess
-    from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+    from mailraft.cluster.local.child import ChildProcess
+    from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 DEFAULT_PORT = 7400
 IMAP_PORT, POP3_PORT, LMTP_PORT, SIEVE_PORT = 1143, 1110, 2424, 4190
@@ -100,7 +100,7 @@ def up(
 
     Example: mailraft up --nodes 3 --shards 8 --port 7400
     """
-    from mailraft.cluster.ops.local.cluster import LocalOptions
+    from mailraft.cluster.local.cluster import LocalOptions
 
     if find_spec("rocksdict") is None:  # Report this here rather than in a node's log.
         raise ModuleNotFoundError(name="rocksdict")
@@ -137,7 +137,7 @@ def _check_relay(address: str) -> str:
 
 
 async def _run(directory: Path, options: LocalOptions, output: Output) -> None:
-    from mailraft.cluster.ops.local.cluster import LocalCluster
+    from mailraft.cluster.local.cluster import LocalCluster
 
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -242,7 +242,7 @@ def _format_connection_options(cluster: LocalCluster) -> str:
 
 async def _supervise(cluster: LocalCluster, stop: asyncio.Event) -> None:
     """Restart child processes that exit, until `stop` is set."""
-    from mailraft.cluster.ops.local.child import describe_exit
+    from mailraft.cluster.local.child import describe_exit
 
     restarts: deque[float] = deque(maxlen=RESTARTS_MAX)
     while not await _wait_for_stop(stop, POLL_INTERVAL_S):

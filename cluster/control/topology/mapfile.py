@@ -16,12 +16,12 @@ from pathlib import Path
 import google_crc32c
 from google.protobuf import json_format
 
-from mailraft.cluster import textfile
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.control.topology.placement import place
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN, select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.errors import MapFileError, TooOldError
+from mailraft.common import textfile
 from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness, replica_id
 from mailraft.node.engine.files.watermark import sync_path
 from mailraft.router.core.ring import divide_slots

@@ -24,10 +24,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from mailraft.cluster import private_files
 from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
-from mailraft.cluster.ops.dry_run import check_writable
+from mailraft.common import private_files
+from mailraft.common.private_files import check_writable
 from mailraft.wire.server.access import Role, parse_role
 from mailraft.wire.server.account_scope import PATTERNS_MAX, from_uris, to_uri
 

@@ -13,12 +13,13 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 from pydantic import BaseModel, ValidationError
 
-from mailraft.cluster import textfile, toml_format
+from mailraft.cluster import toml_format
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings.fields import LISTENER, TcpListenerAddress
 from mailraft.cluster.process.settings.gateway import GatewaySettings
 from mailraft.cluster.process.settings.process import ENV_PREFIX, ProcessSettings
 from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettings, ServerSettings
+from mailraft.common import textfile
 
 S = TypeVar("S", bound=ProcessSettings)
 M = TypeVar("M", bound=BaseModel)

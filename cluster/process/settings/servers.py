@@ -17,7 +17,7 @@ from mailraft.cluster.process.settings.fields import (
     TcpListenerAddress,
 )
 from mailraft.cluster.process.settings.process import ProcessSettings
-from mailraft.wire.object_storage import parse_url
+from mailraft.objects.s3 import parse_url
 
 
 class ServerSettings(ProcessSettings):

@@ -6,18 +6,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Unpack
 
+from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, Consistency, NewMessage, errors
 from mailraft.client.options import WriteArgs
-from mailraft.gateway.common.pacing import iterate_paced
-from mailraft.gateway.common.retry import write_once
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.common.spool import SpooledMessage, SpoolFullError
 from mailraft.gateway.imap.commands.binary_parts import encode_binary_parts
 from mailraft.gateway.imap.commands.catenating import assemble, check_size
 from mailraft.gateway.imap.commands.copying import expunge_originals
-from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.mailbox import flags, folders, uids
 from mailraft.gateway.imap.settings import APPEND_MAX_BYTES, APPEND_MESSAGES_MAX
+from mailraft.gateway.mailboxes import flags, folders, uids
+from mailraft.gateway.mailboxes.imap_errors import BadError, NoError
 from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.wire import limits
 

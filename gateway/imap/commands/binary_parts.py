@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
-from mailraft.gateway.common.pacing import Pacer
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpooledMessage, SpoolExtent
 
 # Parts beyond these limits are stored as they were sent.

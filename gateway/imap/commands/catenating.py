@@ -9,14 +9,16 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from mailraft.client import Consistency, errors
-from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.common.spool import Spool, SpooledMessage
-from mailraft.gateway.imap.errors import ImapError, NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.fetch import SectionSpec, parse_section
-from mailraft.gateway.imap.grammar.scanner import CommandScanner, Piece, normalize_inbox
-from mailraft.gateway.imap.mailbox import folders
-from mailraft.gateway.imap.message.content import MessageContent, select_named_fields
+from mailraft.gateway.imap.grammar.fetch import parse_section
+from mailraft.gateway.imap.grammar.scanner import CommandScanner, Piece
+from mailraft.gateway.mailboxes import folders
+from mailraft.gateway.mailboxes.content import MessageContent, select_named_fields
+from mailraft.gateway.mailboxes.imap_errors import ImapError, NoError
+from mailraft.gateway.mailboxes.names import normalize_inbox
+from mailraft.gateway.mailboxes.section_spec import SectionSpec
 from mailraft.v1 import common_pb2, mailbox_pb2
 
 if TYPE_CHECKING:

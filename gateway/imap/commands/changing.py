@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mailraft.accounts.retry import write_once
 from mailraft.client import Consistency
-from mailraft.gateway.common.pacing import iterate_paced
-from mailraft.gateway.common.retry import write_once
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import SearchKey
-from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.search.matching import find_matches
+from mailraft.gateway.mailboxes import flags, uids
 from mailraft.v1 import common_pb2, message_service_pb2
 from mailraft.wire import limits
 

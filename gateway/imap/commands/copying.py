@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from mailraft.accounts.retry import is_definite_failure, write_once
 from mailraft.client import MailboxRole, MailraftError, errors
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.retry import is_definite_failure, write_once
-from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.mailbox import folders, uids
+from mailraft.gateway.mailboxes import folders, uids
+from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.v1 import common_pb2, mailbox_pb2
 from mailraft.wire import limits
 

@@ -8,14 +8,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
+from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, errors
-from mailraft.gateway.common.retry import write_once
-from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem
-from mailraft.gateway.imap.mailbox import flags, tables, uids
+from mailraft.gateway.imap.mailbox import tables
 from mailraft.gateway.imap.message import values
-from mailraft.gateway.imap.message.content import CONCURRENT_READS, SINGLE_READ_MAX_BYTES, read_each
 from mailraft.gateway.imap.message.decoded import CheckpointCache
 from mailraft.gateway.imap.message.sections import (
     HELD_MAX_BYTES,
@@ -23,6 +21,9 @@ from mailraft.gateway.imap.message.sections import (
     FetchValue,
     start_first_literal,
 )
+from mailraft.gateway.mailboxes import flags, uids
+from mailraft.gateway.mailboxes.content import CONCURRENT_READS, SINGLE_READ_MAX_BYTES, read_each
+from mailraft.gateway.mailboxes.imap_errors import BadError
 from mailraft.v1 import change_pb2, message_pb2, message_service_pb2
 
 if TYPE_CHECKING:

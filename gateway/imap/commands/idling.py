@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
+from mailraft.gateway.mailboxes.imap_errors import BadError
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Handler, ImapConnection

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.commands.mailboxes import send_status
-from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import folders, names
-from mailraft.gateway.imap.mailbox.folders import INBOX, MailboxTree
 from mailraft.gateway.imap.mailbox.patterns import MailboxPatterns
+from mailraft.gateway.mailboxes import folders, names
+from mailraft.gateway.mailboxes.folders import INBOX, MailboxTree
+from mailraft.gateway.mailboxes.imap_errors import BadError
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Handler, ImapConnection

@@ -6,15 +6,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from mailraft.accounts.retry import write_once
 from mailraft.client import MailboxRole, MailraftError, errors
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.pacing import Pacer, iterate_paced
-from mailraft.gateway.common.retry import write_once
-from mailraft.gateway.imap.errors import ImapError, NoError
+from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
-from mailraft.gateway.imap.mailbox import attributes, folders, initial_state, names, tables
+from mailraft.gateway.imap.mailbox import initial_state, tables
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
+from mailraft.gateway.mailboxes import attributes, folders, names
+from mailraft.gateway.mailboxes.imap_errors import ImapError, NoError
 from mailraft.v1 import common_pb2, mailbox_pb2, search_pb2
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.commands.fetching import send_new_message_data
 from mailraft.gateway.imap.commands.mailboxes import send_list, send_status
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.mailbox import folders, uids
+from mailraft.gateway.mailboxes import folders, uids
 from mailraft.v1 import mailbox_pb2
 
 if TYPE_CHECKING:

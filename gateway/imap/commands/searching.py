@@ -7,13 +7,14 @@ from typing import TYPE_CHECKING
 
 from mailraft.client import MailraftError
 from mailraft.gateway.imap.commands.fetching import send_new_message_data
-from mailraft.gateway.imap.errors import NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import BAD_CHARSET, BadCharsetError, SearchKey, walk
-from mailraft.gateway.imap.mailbox import tables, uids
+from mailraft.gateway.imap.mailbox import tables
 from mailraft.gateway.imap.search import results, sorting, threads
 from mailraft.gateway.imap.search.disconnect import cancel_on_disconnect
 from mailraft.gateway.imap.search.matching import find_matches
+from mailraft.gateway.mailboxes import uids
+from mailraft.gateway.mailboxes.imap_errors import NoError
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Handler, ImapConnection

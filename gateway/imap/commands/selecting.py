@@ -6,13 +6,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from mailraft.client import MailraftError, errors
-from mailraft.gateway.common.pacing import Pacer, iterate_paced
+from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.commands.changing import expunge_deleted
 from mailraft.gateway.imap.commands.mailboxes import send_list
-from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.mailbox import folders, initial_state, uids
+from mailraft.gateway.imap.mailbox import initial_state
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
+from mailraft.gateway.mailboxes import folders, uids
+from mailraft.gateway.mailboxes.imap_errors import BadError
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Handler, ImapConnection

@@ -18,11 +18,11 @@ from mailraft.gateway.auth.logins import (
     LoginThrottledError,
 )
 from mailraft.gateway.common.stream import has_buffered_data
-from mailraft.gateway.imap.errors import BadError, ByeError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.parser import decode_base64
-from mailraft.gateway.imap.mailbox.defaults import create_default_mailboxes
 from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES, FAILED_LOGINS_MAX
+from mailraft.gateway.mailboxes.defaults import create_default_mailboxes
+from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError, NoError
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Handler, ImapConnection

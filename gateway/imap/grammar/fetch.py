@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from mailraft.gateway.imap.errors import BadError
 from mailraft.gateway.imap.grammar.scanner import CommandScanner
+from mailraft.gateway.mailboxes.imap_errors import BadError
+from mailraft.gateway.mailboxes.section_spec import SectionSpec
 
 PATH_MAX = 100
 ITEMS_MAX = 100
@@ -21,19 +22,6 @@ _SIMPLE_ITEMS = {
     *("MODSEQ", "EMAILID", "THREADID", "SAVEDATE", "PREVIEW"),
 }
 _SECTION_TEXTS = ("HEADER.FIELDS.NOT", "HEADER.FIELDS", "HEADER", "TEXT", "MIME")
-
-
-@dataclass(frozen=True, slots=True)
-class SectionSpec:
-    """A section specifier of FETCH, such as 1.2.HEADER.FIELDS (To).
-
-    `path` is the part number, and is empty for the entire message. `text` is HEADER, HEADER.FIELDS,
-    HEADER.FIELDS.NOT, TEXT, MIME or empty. `fields` holds the header field names.
-    """
-
-    path: tuple[int, ...] = ()
-    text: str = ""
-    fields: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem, parse_fetch_items
 from mailraft.gateway.imap.grammar.scanner import CommandScanner
+from mailraft.gateway.mailboxes.imap_errors import BadError, NoError
 
 MESSAGE_EVENTS = frozenset({"MESSAGENEW", "MESSAGEEXPUNGE", "FLAGCHANGE"})
 _EVENTS = "MessageNew MessageExpunge FlagChange MailboxName SubscriptionChange"

@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Iterable
 from contextlib import suppress
 
-from mailraft.gateway.common.pacing import Pacer
+from mailraft.common.pacing import Pacer
 from mailraft.mime import utf7
 
 _FLUSH_BYTES = 64 * 1024

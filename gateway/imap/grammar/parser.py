@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import FetchItem, parse_fetch_items
 from mailraft.gateway.imap.grammar.notify import parse_notify
@@ -20,6 +19,7 @@ from mailraft.gateway.imap.grammar.search import (
     parse_charset,
     parse_search_keys,
 )
+from mailraft.gateway.mailboxes.imap_errors import BadError, NoError
 
 # A longer command is parsed in a thread, because it may take tens of milliseconds.
 _INLINE_MAX_BYTES = 4_096

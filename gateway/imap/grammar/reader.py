@@ -7,10 +7,10 @@ import re
 import zlib
 from collections.abc import Awaitable, Callable
 
-from mailraft.gateway.common.pacing import Pacer
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpoolFullError
-from mailraft.gateway.imap.errors import BadError, ByeError, ImapError, NoError
 from mailraft.gateway.imap.grammar.scanner import TAG, Piece
+from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError, ImapError, NoError
 from mailraft.wire import limits
 
 # A rejected command is read to its end so that the connection survives. Beyond this size that is

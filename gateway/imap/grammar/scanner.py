@@ -12,7 +12,8 @@ from datetime import date, datetime, timedelta, timezone
 from typing import TypeVar
 
 from mailraft.gateway.common.spool import SpoolExtent
-from mailraft.gateway.imap.errors import BadError
+from mailraft.gateway.mailboxes.imap_errors import BadError
+from mailraft.gateway.mailboxes.names import normalize_inbox
 from mailraft.mime import utf7
 from mailraft.mime.dates import MONTH_ABBREVIATIONS
 
@@ -239,12 +240,6 @@ class CommandScanner:
             return datetime(day.year, day.month, day.day, *clock, tzinfo=timezone(offset))
         except ValueError:
             raise BadError("Invalid time or time zone") from None
-
-
-def normalize_inbox(name: str) -> str:
-    """Return a mailbox name with a leading INBOX in upper case."""
-    is_inbox = re.match(r"inbox(/|\Z)", name, re.IGNORECASE | re.ASCII)
-    return "INBOX" + name[5:] if is_inbox else name
 
 
 def _decode_utf8(raw: bytes) -> str:

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from dataclasses import field as dataclass_field
 from datetime import date
 
-from mailraft.gateway.imap.errors import BadError, NoError
 from mailraft.gateway.imap.grammar.scanner import CommandScanner, SequenceSet
+from mailraft.gateway.mailboxes.imap_errors import BadError, NoError
 
 # This bounds the time for parsing a search. Operators and parentheses count as keys.
 KEYS_MAX = 4_096

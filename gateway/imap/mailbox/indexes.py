@@ -13,7 +13,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from mailraft.client import AsyncClient, Consistency, errors
-from mailraft.gateway.imap.mailbox import flags, uids
+from mailraft.gateway.mailboxes import flags, uids
 from mailraft.v1 import change_pb2, mailbox_pb2, message_service_pb2
 from mailraft.wire import limits
 

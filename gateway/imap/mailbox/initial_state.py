@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Final
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
+from mailraft.gateway.mailboxes import flags, uids
 from mailraft.v1 import mailbox_pb2
 from mailraft.v1.search_pb2 import FilterList, MessageFilter
 

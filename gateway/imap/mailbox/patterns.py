@@ -6,9 +6,9 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
+from mailraft.accounts.special_use import INBOX
 from mailraft.client.paths import SEPARATOR
-from mailraft.gateway.common.special_use import INBOX
-from mailraft.gateway.imap.mailbox import names
+from mailraft.gateway.mailboxes import names
 
 # Both limits apply to the sum over all patterns of a command, each with the reference.
 PATTERNS_MAX_CHARS = 32 * 1024

@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.client import AsyncClient, Consistency, MessageView, errors
-from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.common.watching import ACCOUNT_DELETED
-from mailraft.gateway.imap.errors import BadError, ByeError
 from mailraft.gateway.imap.grammar.scanner import STAR, SequenceSet
-from mailraft.gateway.imap.mailbox import flags, uids
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndex, MessageChange
 from mailraft.gateway.imap.mailbox.recent import MailboxKey
+from mailraft.gateway.mailboxes import flags, uids
+from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
 

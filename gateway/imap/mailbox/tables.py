@@ -12,12 +12,12 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.gateway.common.pacing import Pacer, iterate_paced
-from mailraft.gateway.imap.mailbox import flags, uids
+from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.mailbox.indexes import MUTABLE_COLUMNS
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.message import values
-from mailraft.gateway.imap.message.content import CONCURRENT_READS, MessageContent, read_each
+from mailraft.gateway.mailboxes import flags, uids
+from mailraft.gateway.mailboxes.content import CONCURRENT_READS, MessageContent, read_each
 from mailraft.wire import limits
 
 ROWS_MAX: Final = 1_000

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple, Protocol
 
 from cachetools import LRUCache
 
-from mailraft.gateway.imap.errors import NoError
-from mailraft.gateway.imap.message.content import READ_AHEAD_BYTES, MessageContent, find_part
+from mailraft.gateway.mailboxes.content import READ_AHEAD_BYTES, MessageContent, find_part
+from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.mime.line_ends import convert_to_crlf
 from mailraft.mime.transfer_streams import DECODERS, IDENTITY_ENCODINGS
 from mailraft.v1 import blob_pb2

@@ -6,11 +6,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from mailraft.gateway.imap.grammar.fetch import FetchItem, SectionSpec
+from mailraft.gateway.imap.grammar.fetch import FetchItem
 from mailraft.gateway.imap.grammar.output import NIL, format_literal, replace_nul
 from mailraft.gateway.imap.message import decoded, values
-from mailraft.gateway.imap.message.content import ByteRange, MessageContent
 from mailraft.gateway.imap.message.header_fields import FieldIndex
+from mailraft.gateway.mailboxes.content import ByteRange, MessageContent
+from mailraft.gateway.mailboxes.section_spec import SectionSpec
 from mailraft.mime.raw_fields import normalize_names, select_fields
 
 HELD_MAX_BYTES = 256 * 1024  # Literal bytes buffered per message. The rest is streamed.

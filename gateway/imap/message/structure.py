@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from urllib.parse import quote
 
 from mailraft.gateway.imap.grammar.output import NIL, format_list, format_nstring, format_string
-from mailraft.gateway.imap.message.content import MessageContent
 from mailraft.gateway.imap.message.envelope import format_envelope_paced
+from mailraft.gateway.mailboxes.content import MessageContent
 from mailraft.mime.encoded_words import encode_words, is_plain_ascii
 from mailraft.v1 import blob_pb2
 

@@ -7,7 +7,7 @@ from datetime import UTC, date, datetime
 from typing import Final, NamedTuple
 
 from mailraft.gateway.imap.grammar.search import SearchKey
-from mailraft.gateway.imap.mailbox import flags
+from mailraft.gateway.mailboxes import flags
 from mailraft.v1 import search_pb2
 from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from array import array
 from typing import Final
 
-from mailraft.gateway.common.pacing import Pacer
+from mailraft.common.pacing import Pacer
 
 NO_NODE: Final = 0
 

@@ -5,11 +5,12 @@ does.
 from __future__ import annotations
 
 from mailraft.client import AsyncClient
-from mailraft.gateway.common.pacing import Pacer
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.imap.grammar.search import SearchKey, walk
-from mailraft.gateway.imap.mailbox import flags, tables, uids
+from mailraft.gateway.imap.mailbox import tables
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.message.values import ABSENT, SEARCHED_FIELDS, TRUNCATED
+from mailraft.gateway.mailboxes import flags, uids
 from mailraft.mime import folding
 
 MESSAGES_MAX = 100_000  # The index may not hold the values of more, and the store is faster then.

@@ -12,12 +12,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.client import AsyncClient, MessageView
-from mailraft.gateway.common.pacing import Pacer, iterate_paced
+from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.grammar.search import SearchKey, walk
-from mailraft.gateway.imap.mailbox import tables, uids
+from mailraft.gateway.imap.mailbox import tables
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.search import filters, indexed
 from mailraft.gateway.imap.search.filters import StoreQuery
+from mailraft.gateway.mailboxes import uids
 from mailraft.mime import dates
 from mailraft.v1.search_pb2 import FilterList, MessageFilter, TimeRange
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import islice
 from typing import Final, TypeVar
 
-from mailraft.gateway.common.pacing import iterate_paced
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.grammar.commands import SearchCommand
-from mailraft.gateway.imap.mailbox import uids
+from mailraft.gateway.mailboxes import uids
 
 T = TypeVar("T")
 _BATCH_SIZE: Final = 1_000

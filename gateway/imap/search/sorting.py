@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
 from mailraft.client import AsyncClient, MessageView
-from mailraft.gateway.common.pacing import Pacer, iterate_paced
-from mailraft.gateway.imap.errors import NoError
-from mailraft.gateway.imap.mailbox import tables, uids
+from mailraft.common.pacing import Pacer, iterate_paced
+from mailraft.gateway.imap.mailbox import tables
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
+from mailraft.gateway.mailboxes import uids
+from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.mime.collation import collation_key
 from mailraft.mime.subjects import extract_base_subject
 from mailraft.v1 import message_pb2

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from mailraft.gateway.common.pacing import Pacer, iterate_paced
+from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.search.forest import NO_NODE, Forest
 from mailraft.gateway.imap.search.sorting import get_arrival_time_s, get_sent_time_s, sort_paced
 from mailraft.mime.addresses import unescape

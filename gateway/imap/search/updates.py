@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from mailraft.client import AsyncClient, MailraftError
-from mailraft.gateway.common.pacing import iterate_paced
-from mailraft.gateway.imap.errors import BadError, NoError
+from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.grammar.scanner import SequenceSet
 from mailraft.gateway.imap.grammar.search import SearchKey, replace_leaves, walk
-from mailraft.gateway.imap.mailbox import uids
 from mailraft.gateway.imap.mailbox.selected import MailboxChanges, SelectedMailbox
 from mailraft.gateway.imap.search.matching import find_matches
+from mailraft.gateway.mailboxes import uids
+from mailraft.gateway.mailboxes.imap_errors import BadError, NoError
 
 SEARCHES_MAX = 10  # This is per connection. Each search calls the store after each change.
 RANGES_MAX = 100_000  # This bounds the sets of UIDs that the key of one search retains.

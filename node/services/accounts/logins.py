@@ -19,9 +19,10 @@ from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts.login_state import LastLoginWriter
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.writing import mutations
+from mailraft.passwords import hashes as passwords
 from mailraft.v1 import common_pb2
 from mailraft.v1 import login_pb2 as pb
-from mailraft.wire import errors, feature_levels, limits, passwords, tokens
+from mailraft.wire import errors, feature_levels, limits, tokens
 
 # Verifying a password is expensive in CPU time and memory, so checks run one at a time and their
 # queue is bounded.

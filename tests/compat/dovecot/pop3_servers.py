@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from imap_gateway import run_single_node
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli import app
-from mailraft.cluster.ops.local.ports import choose
+from mailraft.cluster.local.ports import choose
 from mailraft.gateway.pop3.settings import Pop3Options
 from mailraft.gateway.server import Gateway, GatewayOptions
 from managesieve_client import PASSWORD, PASSWORD_HASH

@@ -14,7 +14,7 @@ from pathlib import Path
 from bench.compare.daemon import Daemon, change_owner, make_directory, wait_until_ready
 
 from dovecot_config import render_dovecot_config
-from mailraft.cluster.ops.local.ports import choose
+from mailraft.cluster.local.ports import choose
 
 # With LAYOUT=index, mailbox names are independent of the file system, as they are in mailraft.
 _SETTINGS = """\

@@ -10,7 +10,7 @@ from tests.compat.dovecot.server import find_unavailable_reason, run_dovecot
 
 import imap_gateway
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.ports import choose
+from mailraft.cluster.local.ports import choose
 from mailraft.gateway.server import Gateway, GatewayOptions
 from managesieve_client import PASSWORD_HASH, connect, encode_plain, literal
 

@@ -17,11 +17,11 @@ from bench.compare.daemon import Daemon, wait_until_ready
 
 from dovecot_config import render_dovecot_config
 from imap_gateway import run_single_node
+from mailraft.accounts.logins.exporting import export_accounts
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.account_export import export_accounts
-from mailraft.cluster.ops.local.ports import choose
-from mailraft.cluster.progress import show_progress
-from mailraft.wire import passwords
+from mailraft.cluster.local.ports import choose
+from mailraft.common.progress import show_progress
+from mailraft.passwords import hashes as passwords
 
 HASHES = Path(__file__).parents[2] / "data" / "password_hashes.txt"
 SETTINGS = """\

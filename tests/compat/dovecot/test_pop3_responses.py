@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from tests.compat.dovecot.pop3_servers import create_site, needs_dovecot
 
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 from managesieve_client import encode_plain
 from pop3_client import connect_pop3
 

@@ -29,7 +29,7 @@ from host_certificates import create_unverified_context, write_certificate
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli import app
 from mailraft.gateway.auth.throttle import FAILURES_PER_NETWORK_MAX
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 from proxy_headers import build_v1, build_v2
 
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/local/sbin")

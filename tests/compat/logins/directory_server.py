@@ -14,8 +14,8 @@ from typing import Any
 
 from bench.compare.daemon import Daemon, wait_until_ready
 
+from mailraft.cluster.local.ports import choose
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local.ports import choose
 from mailraft.wire.server.access import Role
 
 SLAPD = Path("/usr/sbin/slapd")

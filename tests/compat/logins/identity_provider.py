@@ -15,7 +15,7 @@ from bench.compare.daemon import Daemon, wait_until_ready
 from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
-from mailraft.cluster.ops.local.ports import choose
+from mailraft.cluster.local.ports import choose
 
 SCRIPT = Path(__file__).parent / "oidc_provider" / "server.mjs"
 INSTALLATION = Path(__file__).parents[3] / "build" / "oidc-provider"

@@ -25,11 +25,11 @@ from login_gateway import PROTOCOLS, LoginGateway, run_login_gateway
 from login_settings import build_backend
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.migrate.sources.imap import open_server
-from mailraft.cluster.migrate.sources.source import SourceMessage
 from mailraft.gateway.auth import oauth_keys, throttle
 from mailraft.gateway.auth.authenticator import Authenticator
 from mailraft.gateway.auth.logins import LoginOptions
+from mailraft.migrate.sources.imap import open_server
+from mailraft.migrate.sources.source import SourceMessage
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

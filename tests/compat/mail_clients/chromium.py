@@ -8,7 +8,7 @@ import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 
 # Debian's launcher in /usr/bin would add extensions and the keys for Google's services.
 BINARY = Path("/usr/lib/chromium/chromium")

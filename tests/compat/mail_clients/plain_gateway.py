@@ -3,8 +3,8 @@
 from contextlib import asynccontextmanager
 
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.wire import passwords
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.passwords import hashes as passwords
 
 
 @asynccontextmanager

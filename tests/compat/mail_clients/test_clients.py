@@ -21,11 +21,11 @@ import pytest
 from imapclient import FLAGGED, SEEN, IMAPClient
 
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 
 pytestmark = pytest.mark.timeout(1800)
 MESSAGE_COUNT, CHANGE_COUNT, CLIENT_PAIRS = 30, 10_000, 25

@@ -17,11 +17,11 @@ from tests.compat.postfix.conftest import DOCUMENTED_PORTS, read_documented_sett
 
 import imap_gateway
 import postfix_instance
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient, MessageView
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports
 from mailraft.gateway.common.tls import ServerTls
-from mailraft.gateway.filtering.scripts import AccountScripts
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
 from managesieve_client import PASSWORD, PASSWORD_HASH

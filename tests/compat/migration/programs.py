@@ -16,7 +16,7 @@ from imapclient import IMAPClient
 from tests.compat.migration.store import ComparedMessage, ComparedMessages
 
 from dovecot_config import render_dovecot_config
-from mailraft.cluster.ops.local.ports import choose
+from mailraft.cluster.local.ports import choose
 
 PASSWORD = "moving day"  # noqa: S105
 SETTINGS = """\

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from mailraft.client import AsyncClient
 from mailraft.client.paths import split_paths
-from mailraft.cluster.migrate.corpus import Corpus, default_path
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.migrate.corpus import Corpus, default_path
 from mailraft.v1 import message_pb2
 
 CORPUS = Path(os.environ.get("MAILRAFT_MOVING_CORPUS") or default_path())

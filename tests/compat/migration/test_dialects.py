@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 from tests.compat.migration.store import ComparedMessage, MigrationCluster, compare, load_corpus
-from tests.unit.cluster.migrate.test_reading import write
+from tests.unit.migrate.test_reading import write
 
 pytestmark = pytest.mark.timeout(1800)
 

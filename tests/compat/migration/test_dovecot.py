@@ -28,7 +28,7 @@ from tests.compat.migration.store import (
     load_corpus,
 )
 
-from mailraft.cluster.migrate import files
+from mailraft.migrate import files
 
 pytestmark = pytest.mark.timeout(1800)
 

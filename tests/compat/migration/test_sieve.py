@@ -7,10 +7,10 @@ from bench.compare.daemon import make_directory
 from tests.compat.migration.programs import dovecot
 
 from imap_gateway import run_single_node
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient
-from mailraft.cluster.migrate.exports.exporter import Exporter, open_target
-from mailraft.cluster.migrate.files import ExportFormat
-from mailraft.gateway.filtering.scripts import AccountScripts
+from mailraft.migrate.exports.exporter import Exporter, open_target
+from mailraft.migrate.files import ExportFormat
 
 SETTINGS = """\
 base_dir = {directory}/run

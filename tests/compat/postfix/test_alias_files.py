@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 import postfix_instance
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.aliases import alias_file
+from mailraft.accounts.aliases import exporting as alias_export
+from mailraft.accounts.aliases.importing import AliasImport
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops import alias_export, alias_file
-from mailraft.cluster.ops.alias_import import AliasImport
-from mailraft.cluster.progress import show_progress
-from mailraft.gateway.common.addresses import AddressResolver
+from mailraft.common.progress import show_progress
 from postfix_instance import SBIN, Postfix
 
 SAMPLES = Path(__file__).parents[2] / "data" / "aliases"

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from mailraft.accounts.aliases.table import delete_alias, set_alias
 from mailraft.client import AsyncClient, MailboxRole
-from mailraft.cluster.ops.alias_table import delete_alias, set_alias
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 from postfix_instance import Postfix
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

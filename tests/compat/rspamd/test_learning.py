@@ -16,9 +16,9 @@ import pytest
 from tests.unit.gateway.test_spam_learning import run_gateway, wait_until_drained
 
 from imap_gateway import run_single_node
+from mailraft.accounts.lessons import Verdict
 from mailraft.client import AsyncClient, MailboxRole, NewMessage
-from mailraft.cluster.ops.local.ports import choose
-from mailraft.gateway.learning.lessons import Verdict
+from mailraft.cluster.local.ports import choose
 from mailraft.gateway.learning.rspamd import RspamdClient, RspamdEndpoint
 from mailraft.gateway.queue.handler import ServiceDownError
 

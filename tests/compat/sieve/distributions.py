@@ -26,7 +26,7 @@ from tests.compat.sieve.outcome import SUCCESS, Job
 from tests.compat.sieve.reference import PROGRAM, UNAVAILABLE, open_reference
 from tests.compat.sieve.samples import Sample, load_samples
 
-from mailraft.gateway.sieve.scanners import Scanner
+from mailraft.sieve.scanners import Scanner
 
 _EXTERNAL_PROGRAM = re.compile(r'"vnd\.dovecot\.(pipe|execute|filter)"')
 _HERE_DOCUMENT = re.compile(r"cat >\S*?([\w${}-]+)\.sieve\"? << ?EOF\n(.*?\n)EOF\n", re.DOTALL)

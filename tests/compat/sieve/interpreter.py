@@ -16,9 +16,9 @@ from tests.compat.sieve.outcome import (
     describe_store,
 )
 
-from mailraft.gateway import sieve
-from mailraft.gateway.sieve.scanners import Scanner
-from mailraft.gateway.sieve.text import to_octets
+from mailraft import sieve
+from mailraft.sieve.scanners import Scanner
+from mailraft.sieve.text import to_octets
 
 _MAILBOXES = (
     sieve.MailboxInfo("INBOX"),

@@ -24,7 +24,7 @@ from tests.compat.sieve.outcome import (
     describe_store,
 )
 
-from mailraft.gateway.sieve.scanners import Scanner
+from mailraft.sieve.scanners import Scanner
 
 PROGRAM = shutil.which("sieve-test")
 UNAVAILABLE = "Debian's package dovecot-sieve is not installed"

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 
 _FIELD_NAME = re.compile(r"[A-Za-z0-9-]+")
 _UNQUOTABLE = re.compile("[\0-\x08\n-\x1f\x7f\ud800-\udfff\ufffd]")

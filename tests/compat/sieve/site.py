@@ -6,7 +6,7 @@ import re
 from datetime import timedelta, timezone
 from typing import NamedTuple
 
-from mailraft.gateway.sieve.scanners import Scanner
+from mailraft.sieve.scanners import Scanner
 
 MAILBOXES = {"Junk": "\\Junk", "Trash": "\\Trash", "Spam": "", "Work": ""}  # with their special use
 JUNK_ID, ABSENT_ID = "Junk-id", "Absent-id"

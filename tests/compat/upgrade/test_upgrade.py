@@ -27,7 +27,7 @@ from tests.system.faults.load import Load
 from tests.system.faults.rows import verify_run
 from tests.system.faults.test_growing_and_shrinking import p99_ms
 
-from mailraft.cluster.ops.local.cluster import LocalOptions
+from mailraft.cluster.local.cluster import LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels

@@ -10,8 +10,8 @@ from pathlib import Path
 from tests.system.faults import armed
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import job_pb2

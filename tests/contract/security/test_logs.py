@@ -13,7 +13,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 from mailraft.cluster.process import logs
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.node.services.reading import blobs

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 from tests.support.memory_bucket import MemoryBucket
 
 from mailraft.node.mailstore.cold import names
-from mailraft.wire.object_storage import BucketError, BucketUnavailableError, StoredObject
+from mailraft.objects.s3 import BucketError, BucketUnavailableError, StoredObject
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.mailstore.cold.rows import Position
-from mailraft.wire.encryption import UnknownKeyError, read_key_id
+from mailraft.objects.encryption import UnknownKeyError, read_key_id
 
 
 class PackMonitor:

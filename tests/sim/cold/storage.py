@@ -30,9 +30,9 @@ from mailraft.node.runtime.housekeeper import Housekeeper
 from mailraft.node.services.base import HandlerCall, to_error
 from mailraft.node.services.reading import blobs
 from mailraft.node.services.reading.local_summary import summarize_blob
+from mailraft.objects.encryption import EncryptionKey, KeyRing
+from mailraft.objects.s3 import Bucket
 from mailraft.v1 import blob_pb2, cluster_pb2, common_pb2
-from mailraft.wire.encryption import EncryptionKey, KeyRing
-from mailraft.wire.object_storage import Bucket
 
 GROUP: Final = 1
 HOUR_MS: Final = 3_600_000

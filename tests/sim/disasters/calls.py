@@ -19,8 +19,9 @@ from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.services.base import Handler, HandlerCall, to_error
 from mailraft.node.services.register import create_services
+from mailraft.passwords import hashes as passwords
 from mailraft.v1 import cluster_pb2, common_pb2, delivery_pb2
-from mailraft.wire import bodies, feature_levels, passwords
+from mailraft.wire import bodies, feature_levels
 from mailraft.wire.credentials import Insecure
 
 _END: Any = object()

@@ -23,8 +23,8 @@ from tests.sim.disasters.nodes import SimulatedNode
 
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.repair import pack_repair
+from mailraft.objects.s3 import BucketError
 from mailraft.wire import errors
-from mailraft.wire.object_storage import BucketError
 
 ColdStep = Callable[[ColdHistory, Random], Awaitable[bool]]
 DAY_MS: Final = 24 * HOUR_MS

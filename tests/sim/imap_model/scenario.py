@@ -19,8 +19,8 @@ from tests.sim.imap_model.model import (
     apply_store,
 )
 
+from mailraft.accounts.copy.rename import AccountRename
 from mailraft.client import AsyncClient, Consistency, MailboxRole
-from mailraft.cluster.ops.rename import AccountRename
 from mailraft.v1 import mailbox_pb2
 from mailraft.v1.common_pb2 import UidSet
 

@@ -23,8 +23,8 @@ import pytest
 from tests.system.faults.armed import ArmedChild
 
 import dashboard
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.wire import errors
 
@@ -79,7 +79,7 @@ class Prometheus:
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a cluster under continuous delivery load whose three nodes have disk failpoints."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(nodes=3, shards=2)) as running:
         await running.wait_ready()
         async with running.client() as mail:

@@ -20,7 +20,7 @@ from mailraft.cluster.backup.format.manifest import find_only_cluster, list_back
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.restore import RestoreTarget, restore_account
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from recorded_account import RecordedAccount, now_ms, read_contents
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]

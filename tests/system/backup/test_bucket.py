@@ -35,8 +35,8 @@ from mailraft.cluster.backup.stores.opening import open_backup_store
 from mailraft.cluster.backup.stream import LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.cluster.cli.backup.backup import app
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.wire import object_storage
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.objects import s3 as object_storage
 from mailraft.wire.credentials import Insecure
 from seaweedfs import BUCKET, SeaweedFs, run_seaweedfs
 from three_nodes import run_three_nodes

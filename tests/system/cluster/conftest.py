@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 # The shard count is low because these tests also run on small machines.
 SHARDS = 4

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
 
 pytestmark = pytest.mark.timeout(180)

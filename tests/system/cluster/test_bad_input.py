@@ -18,7 +18,7 @@ import zstandard
 
 from account_snapshot import assert_unchanged
 from mailraft.client.ids import request_ids
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.v1 import (
     account_pb2,
     batch_pb2,

@@ -15,7 +15,7 @@ from tests.system.faults.damage import (
     flip_bit,
 )
 
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = pytest.mark.timeout(240)
 

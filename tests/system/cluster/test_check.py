@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 ACCOUNTS = [f"user-{number}" for number in range(8)]
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.cluster import LocalCluster
 
 COMMAND = (sys.executable, "-m", "mailraft.cluster.cli")
 DEADLINE_S = 60.0

@@ -14,7 +14,7 @@ import pytest
 
 import commands
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 CORPUS = Path(__file__).parents[2] / "data"
 ACCOUNTS = ("ada.lovelace@example.org", "charles.babbage")

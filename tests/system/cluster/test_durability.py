@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.client import Ack, AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from syncs import CannotTraceError, FileSync, SyncTrace, find_synced_nodes, parse
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120)]

@@ -9,7 +9,7 @@ from tests.system.faults.foreign import assert_foreign_directory_rejected
 from tests.system.faults.load import Load
 from tests.system.faults.rows import verify_run
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120), pytest.mark.slow]
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
-from mailraft.wire import passwords
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.passwords import hashes as passwords
 
 MESSAGES = 60
 DEADLINE_S = 30

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from mailraft.client import AsyncClient, NewMessage
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 

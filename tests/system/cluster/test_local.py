@@ -20,8 +20,8 @@ import pytest
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.cluster.errors import ClusterError, ExitCode, NotReadyError
-from mailraft.cluster.ops.local import runfile
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import runfile
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 

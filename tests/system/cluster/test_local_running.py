@@ -12,8 +12,8 @@ import pytest_asyncio
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.cluster.errors import FolderInUseError
-from mailraft.cluster.ops.local import runfile
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import runfile
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = [
     pytest.mark.slow,

@@ -6,7 +6,7 @@ from urllib.request import urlopen
 import pytest
 
 from mailraft.client import Ack
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 from mailraft.node.engine.store import Store
 from native_comparison import needs_core
 

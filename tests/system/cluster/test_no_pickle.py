@@ -36,9 +36,9 @@ from hostile_files import (
 from mailraft.client.ids import request_ids
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
 from mailraft.internal.v1 import peer_service_pb2_grpc, raft_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind, replica_id
@@ -156,7 +156,7 @@ async def guarded(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Gua
     cluster = LocalCluster(directory, LocalOptions(nodes=NODES, shards=SHARDS))
     try:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", GuardedChild)
+            patch.setattr("mailraft.cluster.local.cluster.ChildProcess", GuardedChild)
             await cluster.launch()
         await cluster.wait_ready()
         async with cluster.client() as client:

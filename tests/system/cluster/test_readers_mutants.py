@@ -67,7 +67,5 @@ async def test_mutant_nodes_are_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str, kinds: list[str]
 ) -> None:
     """Each mutant node violates exactly the expected guarantee."""
-    monkeypatch.setattr(
-        "mailraft.cluster.ops.local.cluster.ChildProcess", partial(MutantChild, mutant)
-    )
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", partial(MutantChild, mutant))
     await assert_detected(tmp_path, *kinds)

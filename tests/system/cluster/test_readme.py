@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 ROOT = Path(__file__).parents[3]
 PRINTED_ADDRESS, PRINTED_CERTS = "127.0.0.1:7400", ".mailraft/certs"

@@ -8,9 +8,9 @@ import pytest
 
 from hostile_ports import create_tls_context
 from mailraft.client import AsyncClient, errors
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.authority import Step
-from mailraft.cluster.ops.local.cluster import LocalCluster
 from peer_ports import encode_hello, greet, wait_until_framed
 
 BETWEEN_S = 2.5  # Every process reloads its certificate files within this time.

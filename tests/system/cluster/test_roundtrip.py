@@ -18,11 +18,11 @@ import pytest
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.errors import CorpusError
-from mailraft.cluster.migrate.corpus import default_path
-from mailraft.cluster.migrate.imports.importer import check_size
-from mailraft.cluster.migrate.sources.reading import FileSource
-from mailraft.cluster.migrate.sources.source import SkippedItem, SourceMessage
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.migrate.corpus import default_path
+from mailraft.migrate.imports.importer import check_size
+from mailraft.migrate.sources.reading import FileSource
+from mailraft.migrate.sources.source import SkippedItem, SourceMessage
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(900)]

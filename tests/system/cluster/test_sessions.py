@@ -21,11 +21,11 @@ from typer.testing import CliRunner, Result
 from mailraft.client import AsyncClient, errors
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 from managesieve_client import encode_plain
 from session_gateways import query_sessions, wait_for_gateways
 

@@ -10,8 +10,8 @@ import pytest
 from tests.system.cluster.test_local import mailraft
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.migrate.corpus import default_path
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.migrate.corpus import default_path
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
 

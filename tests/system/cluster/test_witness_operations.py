@@ -12,7 +12,7 @@ import pytest
 from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 
 import commands
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.ops.recovery import open_recovery

@@ -16,10 +16,10 @@ from tests.system.cold.control import DAY_MS, SECOND_MS
 import commands
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.stores.key_file import create_key_file
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops import metrics
-from mailraft.cluster.ops.local.cluster import LocalCluster
-from mailraft.wire import passwords
-from mailraft.wire.object_storage import Bucket
+from mailraft.objects.s3 import Bucket
+from mailraft.passwords import hashes as passwords
 from seaweedfs import BUCKET, SeaweedFs
 
 PREFIX = "cold"

@@ -12,7 +12,7 @@ from tests.system.faults.conftest import cache_bytecode  # noqa: F401 - an autom
 from tests.system.faults.rows import ROWS, format_table
 from tests.system.witness.layout import wait_until_replicated
 
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from seaweedfs import SeaweedFs, run_seaweedfs
 
 WITH_WITNESS = LocalOptions(nodes=2, witnesses=1, shards=2)

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterable, Iterator
 
 from tests.system.witness.layout import connect_operator
 
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.cold_storage import ColdStatus, ColdStorageAdmin
-from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.mailstore.cold.names import parse_pack_name
 from mailraft.node.services.writing.uploads import PART_BYTES
+from mailraft.objects.s3 import Bucket
 from mailraft.v1 import admin_pb2
 from mailraft.wire import limits
-from mailraft.wire.object_storage import Bucket
 
 DEADLINE_S = 180.0
 POLL_INTERVAL_S = 0.25

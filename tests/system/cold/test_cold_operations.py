@@ -17,11 +17,11 @@ from tests.system.witness.layout import assert_layout, connect_operator, wait_un
 
 import commands
 from mailraft.cluster.backup.stores.key_file import load_keys
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalOptions
-from mailraft.cluster.ops.local.cold_storage import KEY_FILE
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalOptions
+from mailraft.cluster.local.cold_storage import KEY_FILE
 from mailraft.node.cold.pack import open_pack
-from mailraft.wire.object_storage import ObjectMissingError
+from mailraft.objects.s3 import ObjectMissingError
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 
@@ -40,7 +40,7 @@ class ShortGraceChild(ChildProcess):
 @pytest.fixture
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the nodes of a cluster that is started afterwards delete expired mail within seconds."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ShortGraceChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", ShortGraceChild)
 
 
 def count_bodies_in_bucket(site: ColdSite) -> int | None:

@@ -18,9 +18,9 @@ from tests.system.witness.layout import assert_layout, wait_until_replicated
 
 from imap_client import connect_client
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from pop3_client import connect_pop3
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]

@@ -11,7 +11,7 @@ from tests.system.cold import control
 from tests.system.cold.cold_site import ACCOUNTS, SUBJECT, ColdSite
 
 import commands
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from mailraft.wire.aws_config import load_aws_config
-from mailraft.wire.object_storage import BucketUnavailableError, ObjectMissingError, S3Bucket
+from mailraft.objects.aws_config import load_aws_config
+from mailraft.objects.s3 import BucketUnavailableError, ObjectMissingError, S3Bucket
 from seaweedfs import BUCKET, run_seaweedfs
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(400)]

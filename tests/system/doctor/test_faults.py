@@ -15,8 +15,8 @@ from tests.system.faults.clocks import JumpingChild, faketime_library
 
 import commands
 from doctor_host import InstalledHost, Report, run_doctor
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from mailraft.cluster.ops.local.child import ChildProcess
+from mailraft.cluster.local.child import ChildProcess
 
 CLI = "mailraft.cluster.cli"
 STARTER = str(Path(__file__).with_name("start_armed.py"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from mailraft.cluster.ops.local.child import ChildProcess
+from mailraft.cluster.local.child import ChildProcess
 
 # A process sees a clock jump after at most this many seconds.
 CLOCK_CACHE_S = 1

@@ -11,7 +11,7 @@ from tests.system.faults.armed import ArmedChild
 from tests.system.faults.network import ProxiedCluster
 from tests.system.faults.rows import ROWS, format_table
 
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from peer_ports import wait_until_framed
 
 OPTIONS = LocalOptions(shards=4)
@@ -52,7 +52,7 @@ async def proxied(tmp_path: Path) -> AsyncIterator[ProxiedCluster]:
 @pytest.fixture
 async def armed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster whose nodes have failpoints, with two shards and short Raft logs."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=2)) as running:
         await running.wait_ready()
         yield running

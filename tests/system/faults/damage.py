@@ -13,9 +13,9 @@ from pathlib import Path
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import ReadArgs
 from mailraft.cluster.errors import ExitCode
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.checks import IntegrityChecker, NodeScrubResult
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.scrub_files import SETTLED_S

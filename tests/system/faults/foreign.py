@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.cluster.errors import NotReadyError
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 OPTIONS = LocalOptions(nodes=1, shards=1)
 

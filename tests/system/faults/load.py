@@ -14,7 +14,7 @@ from tests.system.faults.history import History, Operation, OperationKind, Opera
 
 from mailraft.client import AsyncClient, Consistency, MailraftError
 from mailraft.client.options import MessageOrder, ReadArgs
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.common.interfaces import replica_id
 from mailraft.wire import errors, tokens
 

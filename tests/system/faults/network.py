@@ -19,8 +19,8 @@ from pathlib import Path
 from random import Random
 
 from mailraft.cluster.control.topology.addresses import split_address
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 CHUNK_BYTES = 64 * 1024
 # The proxy stops reading from the sender when this many chunks are queued on a connection.

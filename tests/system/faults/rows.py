@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from tests.system.faults.checker import ViolationKind, check
 from tests.system.faults.load import Load
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 # A run with fewer operations than this is inconclusive.
 ACKNOWLEDGED_MIN = 1_000

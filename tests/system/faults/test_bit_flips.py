@@ -25,7 +25,7 @@ from tests.system.faults.damage import (
 from tests.system.faults.rows import add_row
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.node.common.interfaces import MAP_FILE
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
@@ -66,7 +66,7 @@ LOGGED_ONLY = ("OPTIONS-*", "IDENTITY", "rocksdict-config.json")
 @pytest.fixture
 async def flipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster of three nodes with small memtables."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SmallMemoryChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", SmallMemoryChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
         yield running

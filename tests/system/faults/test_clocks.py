@@ -16,7 +16,7 @@ from tests.system.faults.rows import add_row, verify_run
 
 from mailraft.client import Consistency
 from mailraft.client.options import MessageOrder
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.peers.clocks import SILENCE_S_MAX
 from mailraft.v1 import mailbox_pb2
 
@@ -36,7 +36,7 @@ async def jumping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     if faketime_library() is None:
         add_row("clock jumps", "skipped: libfaketime is not installed (apt: faketime)")
         pytest.skip("libfaketime is not installed")
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", JumpingChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", JumpingChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running

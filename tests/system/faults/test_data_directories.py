@@ -12,7 +12,7 @@ from tests.system.faults.load import Load, wait_until_serving
 from tests.system.faults.rows import add_row, verify_run
 
 from mailraft.client import MailraftError
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 

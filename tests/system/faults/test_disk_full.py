@@ -18,8 +18,8 @@ from tests.system.faults.rows import add_row
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.options import ReadArgs
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.node.common.interfaces import replica_id
 from mailraft.wire import errors
 
@@ -112,7 +112,7 @@ async def small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     if reason:
         add_row("disk full", f"skipped: {reason}")
         pytest.skip(f"cannot mount a private file system for a node: {reason}")
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SmallDiskChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", SmallDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=SHARDS)) as running:
         await running.wait_ready()
         yield running

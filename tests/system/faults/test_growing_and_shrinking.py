@@ -16,7 +16,7 @@ from tests.system.faults.history import History
 from tests.system.faults.load import Load
 from tests.system.faults.rows import verify_run
 
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, job_pb2
 

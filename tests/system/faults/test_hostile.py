@@ -20,9 +20,9 @@ import fuzzing
 import hostile_ports
 from hostile_storm import DELIVER, FuzzTargets, RpcFuzzer
 from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.checks import IntegrityChecker
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.wire import limits
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import Role

@@ -13,7 +13,7 @@ from tests.system.faults.load import Load, wait_until_serving
 from tests.system.faults.rows import verify_run
 
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.nodes import find_leaders
 from mailraft.node.engine.files import quarantine
 
@@ -32,7 +32,7 @@ def armed_cluster(directory: Path, monkeypatch: pytest.MonkeyPatch, later: str) 
         pass
 
     FailingChild.later = later
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", FailingChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", FailingChild)
     return LocalCluster(directory / "cluster", LocalOptions(shards=SHARDS))
 
 

@@ -14,7 +14,7 @@ from tests.system.faults.armed import ArmedChild
 from tests.system.faults.load import Load, wait_until_serving
 from tests.system.faults.rows import verify_run
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.engine.store import Store

@@ -12,7 +12,7 @@ from tests.system.faults.load import Load
 from tests.system.faults.rows import verify_run
 
 from mailraft.client import MailraftError
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.engine.store import Store
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2

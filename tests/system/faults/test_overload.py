@@ -15,8 +15,8 @@ import pytest
 from tests.system.faults.rows import ROWS
 
 from mailraft.client.ids import request_ids
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.router.core.methods import METHODS
 from mailraft.v1 import delivery_pb2
 from mailraft.wire import errors

@@ -13,7 +13,7 @@ from tests.system.faults.load import Load
 from tests.system.faults.rows import add_row, verify_run
 from tests.system.faults.traced import TracedChild, tracing_error
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
@@ -27,7 +27,7 @@ async def traced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     if reason:
         add_row("power loss", f"skipped: {reason}")
         pytest.skip(reason)
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", TracedChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", TracedChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as running:
         await running.wait_ready()
         yield running

@@ -17,7 +17,7 @@ from tests.system.faults.armed import ArmedChild
 from tests.system.faults.rows import ROWS
 
 from mailraft.client import AsyncClient, Consistency
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.consensus.compaction import CompactionLimits
 
@@ -43,7 +43,7 @@ class SlowDiskChild(ArmedChild):
 @pytest.fixture
 async def one_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalCluster]:
     """Yield a ready cluster with three nodes and a single shard."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SlowDiskChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", SlowDiskChild)
     async with LocalCluster(tmp_path / "cluster", LocalOptions(shards=1)) as running:
         await running.wait_ready()
         yield running

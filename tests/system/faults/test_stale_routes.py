@@ -11,7 +11,7 @@ import pytest
 from tests.system.faults.rows import ROWS
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.core.methods import get_method

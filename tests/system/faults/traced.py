@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.system.faults.disk_trace import CALLS, DiscardedWrites, PowerCut
 
-from mailraft.cluster.ops.local.child import ChildProcess
+from mailraft.cluster.local.child import ChildProcess
 
 CLI = "mailraft.cluster.cli"
 UNSYNCED = Path(__file__).with_name("unsynced.py")

@@ -27,13 +27,13 @@ from tests.system.outgoing.workload import ACCOUNTS, DOMAIN, Mail
 
 import postfix_instance
 from listeners import run_listener
+from mailraft.accounts.queue import admin
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient, Consistency, MailraftError
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.process import settings
-from mailraft.gateway.filtering.scripts import AccountScripts
-from mailraft.gateway.queue import admin
 
 MAILS_PER_S = 20.0
 SENDING_MIN_S = 70.0  # A short run still lasts long enough for each kind of fault.

@@ -12,7 +12,7 @@ from tests.system.quorum.levels import connected
 from tests.system.quorum.rows import ROWS, format_table
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from peer_ports import wait_until_framed
 
 OPTIONS = LocalOptions(shards=1)

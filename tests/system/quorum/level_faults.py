@@ -16,7 +16,7 @@ from tests.system.faults.network import ProxiedCluster, both_ways
 from tests.system.quorum.levels import leader_and_others
 from tests.system.quorum.mutant_node import MutantChild
 
-from mailraft.cluster.ops.local.cluster import LocalOptions
+from mailraft.cluster.local.cluster import LocalOptions
 
 FAULT_S = 3.0
 REST_S = 0.5
@@ -96,9 +96,7 @@ async def mutant_cluster(
     mutant: str, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ProxiedCluster]:
     """Yield a cluster whose nodes run a mutant from tests/system/quorum/mutant_node.py."""
-    monkeypatch.setattr(
-        "mailraft.cluster.ops.local.cluster.ChildProcess", partial(MutantChild, mutant)
-    )
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", partial(MutantChild, mutant))
     async with ProxiedCluster(directory, LocalOptions(shards=1)) as cluster:
         await cluster.wait_ready()
         yield cluster

@@ -14,7 +14,7 @@ from tests.system.faults.load import ACCOUNTS, CLIENTS, Load, record_response
 
 from mailraft.client import Consistency, MailraftError
 from mailraft.client.options import MessageOrder, ReadArgs
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.common.interfaces import replica_id
 
 LEVELS = tuple(Consistency)

@@ -11,7 +11,7 @@ import pytest
 
 from mailraft.client import Ack, AsyncClient, Consistency, LevelNotMetError, errors
 from mailraft.client.results import RecipientReceipt
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.common.interfaces import replica_id
 from mailraft.v1 import admin_pb2, common_pb2

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from mailraft.cluster.ops.local.child import ChildProcess
+from mailraft.cluster.local.child import ChildProcess
 from mailraft.node.consensus import quorum_reads
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.mailstore.queries import queries, search

@@ -39,7 +39,7 @@ from tests.system.quorum.levels import (
 )
 
 from mailraft.client import AsyncClient, Consistency, LevelNotMetError, errors
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.timeout(120)
 

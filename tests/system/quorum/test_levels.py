@@ -36,7 +36,7 @@ from tests.system.quorum.levels import (
 )
 
 from mailraft.client import Ack, AsyncClient, Consistency, LevelNotMetError, errors
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.v1 import common_pb2
 
 pytestmark = pytest.mark.timeout(120)

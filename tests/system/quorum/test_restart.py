@@ -30,7 +30,7 @@ from tests.system.quorum.levels import (
 
 from mailraft.client import AsyncClient, LevelNotMetError, errors
 from mailraft.client.session import Session
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.engine.store import Store
 from mailraft.v1 import common_pb2
 

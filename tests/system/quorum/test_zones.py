@@ -26,8 +26,8 @@ from tests.system.quorum.levels import (
 
 from mailraft.client import Ack, AsyncClient, Consistency, errors
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.node.common.interfaces import replica_id
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2, error_pb2

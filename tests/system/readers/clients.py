@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from mailraft.client import AsyncClient, Client, Session
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 DEADLINE_S = 8.0
 ACCOUNTS_MAX = 200  # A session remembers this many accounts, far more than are in use at once.

@@ -10,8 +10,8 @@ from random import Random
 from tests.system.readers.report import ReaderReport
 
 from mailraft.cluster.errors import NotReadyError
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster
 
 QUIET_S = (0.5, 4.0)
 DOWN_S = (0.1, 2.0)

@@ -20,7 +20,7 @@ from tests.system.readers.report import ReaderReport
 from tests.system.readers.workload import AccountWorkload
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 ACCOUNTS = 4  # This many accounts are in use at once.
 SHARDS = 2

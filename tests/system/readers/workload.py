@@ -27,7 +27,7 @@ from tests.system.readers.report import ReaderReport
 import mailbox_driver as d
 from mail_model import INBOX
 from mailraft.client import AsyncClient, Session
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.common.interfaces import replica_id
 
 CALLS = (20, 80)

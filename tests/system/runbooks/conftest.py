@@ -13,10 +13,10 @@ import pytest
 
 import commands
 from mailraft.client import AsyncClient
+from mailraft.cluster.local import ports
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops import recovery
-from mailraft.cluster.ops.local import ports
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.node.common.interfaces import get_node_number
 from mailraft.v1 import cluster_pb2

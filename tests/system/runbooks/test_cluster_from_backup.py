@@ -12,7 +12,7 @@ from tests.system.runbooks.conftest import start_site
 from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 
 import commands
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from recorded_account import now_ms
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]

@@ -10,7 +10,7 @@ from tests.system.cold.cold_site import COLD_URL, ColdSite
 from tests.system.runbooks.conftest import start_site
 
 from mailraft.cluster.backup.stores.key_file import create_key_file
-from mailraft.cluster.ops.local.cluster import LocalOptions
+from mailraft.cluster.local.cluster import LocalOptions
 from seaweedfs import run_seaweedfs
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(400)]

@@ -16,7 +16,7 @@ from tests.system.faults.damage import (
 )
 from tests.system.runbooks.conftest import RunbookSite, start_site
 
-from mailraft.cluster.ops.local.cluster import LocalOptions
+from mailraft.cluster.local.cluster import LocalOptions
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
 
@@ -28,7 +28,7 @@ async def small_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[RunbookSite]:
     """Yield the rehearsal environment for three nodes with small memtables."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", SmallMemoryChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", SmallMemoryChild)
     async with start_site(tmp_path, LocalOptions(nodes=3, shards=2)) as site:
         yield site
 

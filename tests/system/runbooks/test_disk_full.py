@@ -18,7 +18,7 @@ from tests.system.faults.test_disk_full import (
 )
 from tests.system.runbooks.conftest import RunbookSite
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 __all__ = ["small"]  # This re-exports the fixture.
 

@@ -13,7 +13,7 @@ from tests.system.cold.cold_site import COLD_URL, ColdSite
 from tests.system.runbooks.conftest import start_site
 
 from mailraft.cluster.backup.stores.key_file import add_key, create_key_file
-from mailraft.cluster.ops.local.cluster import LocalOptions
+from mailraft.cluster.local.cluster import LocalOptions
 from seaweedfs import run_seaweedfs
 
 

@@ -22,7 +22,7 @@ from unittest.mock import patch
 
 from tests.system.search_index.comparison import start_comparison
 
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 from mailraft.mime import message_text
 from mailraft.node.search_index import ngrams
 from mailraft.node.services import time_slicing

@@ -11,7 +11,7 @@ from tests.system.faults.rows import ROWS, format_table
 from tests.system.witness.failovers import format_failovers
 from tests.system.witness.layout import OPTIONS
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

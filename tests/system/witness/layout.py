@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.checks import IntegrityChecker
-from mailraft.cluster.ops.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.internal.v1 import recovery_service_pb2, recovery_service_pb2_grpc

@@ -16,7 +16,7 @@ from tests.system.witness.layout import (
     wait_until_replicated,
 )
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]

@@ -20,8 +20,8 @@ from tests.system.witness.layout import (
 )
 
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.local.child import ChildProcess
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.wire import errors
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
@@ -52,7 +52,7 @@ async def test_witness_disk_fills_up(tmp_path: Path, monkeypatch: pytest.MonkeyP
     """
     if reason := disks.mount_error():
         pytest.skip(f"cannot mount a private file system for a node: {reason}")
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", create_child)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", create_child)
     absent, destroyed = FULL_NODES
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as cluster:
         await wait_until_replicated(cluster)

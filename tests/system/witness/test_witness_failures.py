@@ -23,7 +23,7 @@ from tests.system.witness.layout import (
     wait_until_replicated,
 )
 
-from mailraft.cluster.ops.local.cluster import LocalCluster
+from mailraft.cluster.local.cluster import LocalCluster
 from peer_ports import wait_until_framed
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
@@ -107,7 +107,7 @@ async def test_each_disk_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
     The logs are short, so a full node needs snapshots and the witness has to skip entries.
     """
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as cluster:
         await cluster.wait_ready()
         await fail_each_node(cluster, "disk lost", lose_disk, ROUNDS)
@@ -138,7 +138,7 @@ async def test_leader_dies_while_the_other_node_lags(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The witness supplies entries that the dead leader had already compacted."""
-    monkeypatch.setattr("mailraft.cluster.ops.local.cluster.ChildProcess", ArmedChild)
+    monkeypatch.setattr("mailraft.cluster.local.cluster.ChildProcess", ArmedChild)
     async with LocalCluster(tmp_path / "cluster", OPTIONS) as cluster:
         await wait_until_replicated(cluster)
         async with Load(cluster, seed=42, workers=WORKERS) as load, cluster.client() as client:

@@ -16,9 +16,9 @@ from mailraft.node.mailstore.queries import queries, search, uid_gaps
 from mailraft.node.services import time_slicing
 from mailraft.node.services.reading import headers
 from mailraft.node.services.reading import search as searches
+from mailraft.passwords import hashes as passwords
 from mailraft.v1 import change_pb2, common_pb2
 from mailraft.v1.search_pb2 import MessageFilter, SearchMessagesResponse
-from mailraft.wire import passwords
 
 MESSAGES = [b"X-Kind: %d\r\nSubject: \xe4\r\n\r\nX-Kind: 1\r\n" % (n // 5 % 2) for n in range(20)]
 

@@ -12,7 +12,7 @@ from examples.demo.readback import ReadBackResult, compare
 from examples.demo.replica import BodyDigest
 
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.migrate.corpus import Corpus
+from mailraft.migrate.corpus import Corpus
 
 
 def _build_sent(name: str, raw: bytes) -> SentMessage:

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from mailraft.cluster import released_texts
-from mailraft.cluster.migrate.sources import kinds
 from mailraft.cluster.ops.recovery import describe_condition
 from mailraft.internal.v1 import recovery_service_pb2 as pb
+from mailraft.migrate.sources import kinds
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,15 @@ from collections.abc import AsyncIterator
 import pytest
 
 from listeners import run_listener
+from mailraft.accounts.addresses import name_index
+from mailraft.accounts.addresses.resolver import (
+    AddressResolver,
+    AliasLoopError,
+    ExternalTargetError,
+)
+from mailraft.accounts.addresses.syntax import MailAddress, fold
+from mailraft.accounts.aliases import table as alias_table
 from mailraft.client import AsyncClient, errors
-from mailraft.cluster.ops import alias_table
-from mailraft.gateway.common import name_index
-from mailraft.gateway.common.address_syntax import MailAddress, fold
-from mailraft.gateway.common.addresses import AddressResolver, AliasLoopError, ExternalTargetError
 from mailraft.gateway.postfix.maps import SocketmapServer
 
 DOMAINS = ["example.org", "example.net", "bücher.example"]

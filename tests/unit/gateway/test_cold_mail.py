@@ -12,7 +12,7 @@ from imap_client import connect_client
 from imap_gateway import run_gateway
 from mailraft.node.cold import reader
 from mailraft.node.services.reading import blob_source
-from mailraft.wire.object_storage import BucketUnavailableError
+from mailraft.objects.s3 import BucketUnavailableError
 from managesieve_client import PASSWORD_HASH
 from pop3_client import connect_pop3, run_pop3
 

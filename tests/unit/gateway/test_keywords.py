@@ -5,14 +5,14 @@ case.
 import asyncio
 
 import pytest
-from tests.unit.cluster.migrate.test_importing import NAME, run
-from tests.unit.cluster.migrate.test_reading import deliver, write
+from tests.unit.migrate.test_importing import NAME, run
+from tests.unit.migrate.test_reading import deliver, write
 from tests.unit.node.services.test_node import ALICE
 
+from mailraft.accounts.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, KeywordSpellings
 from mailraft.client import AsyncClient
-from mailraft.cluster.migrate.exports.exporter import Exporter, open_target
-from mailraft.cluster.migrate.files import ExportFormat
-from mailraft.gateway.common.keywords import ATTRIBUTE_PREFIX, ATTRIBUTES_MAX, KeywordSpellings
+from mailraft.migrate.exports.exporter import Exporter, open_target
+from mailraft.migrate.files import ExportFormat
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from email.utils import format_datetime
 import pytest
 
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, Consistency, errors
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.lmtp import server
 from mailraft.gateway.lmtp.server import Lmtp

@@ -13,8 +13,8 @@ import pytest
 
 from imap_gateway import run_single_node
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors, id_of_mail
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.spool import MIB, SpoolBudget
 from mailraft.gateway.common.stream import ProtocolStream
 from mailraft.gateway.lmtp.server import Lmtp

@@ -10,6 +10,7 @@ import pytest
 
 from imap_gateway import log_in_with_password
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth import throttle
 from mailraft.gateway.auth.logins import (
@@ -17,10 +18,9 @@ from mailraft.gateway.auth.logins import (
     LoginManager,
     LoginThrottledError,
 )
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.postfix.sasl import SaslServer
+from mailraft.passwords import hashes as passwords
 from mailraft.v1 import login_pb2
-from mailraft.wire import passwords
 
 HOME, UNKNOWN_ADDRESS = "192.0.2.1", "198.51.100.7"
 HASH = passwords.hash_password("secret")

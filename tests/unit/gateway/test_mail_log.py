@@ -19,7 +19,7 @@ from filtered_mail import (
     make_message,
     run_filtering_gateway,
 )
-from mailraft.cluster.ops.alias_table import set_alias
+from mailraft.accounts.aliases.table import set_alias
 from mailraft.gateway.auth.logins import AuthenticatedUser, LoginAttempt
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.lmtp.header import ReceivedHeader

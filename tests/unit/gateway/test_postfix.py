@@ -9,13 +9,13 @@ import pytest
 
 from imap_gateway import log_in_with_password
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth import calls, logins, throttle
 from mailraft.gateway.auth.logins import AuthenticationError, LoginManager
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 
 
 @pytest.fixture(autouse=True)

@@ -11,9 +11,9 @@ from tests.unit.gateway.test_lmtp import fetch_messages, send
 
 import imap_gateway
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, errors
 from mailraft.client.ids import RequestIdGenerator
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.gateway.quota.policy import QuotaPolicyServer

@@ -17,6 +17,7 @@ from prometheus_client import CollectorRegistry
 from imap_client import ImapTestClient, connect_client
 from imap_gateway import PASSWORD, SharedPasswordLogins, run_single_node
 from listeners import run_listener
+from mailraft.accounts.lessons import Verdict, build_entry_ref, store_lessons
 from mailraft.client import AsyncClient, Consistency, MailboxRole, NewMessage, errors
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.gateway import load_rspamd_endpoint
@@ -24,7 +25,6 @@ from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.imap import ImapServer, ImapSettings
 from mailraft.gateway.learning import recorder, trainer
-from mailraft.gateway.learning.lessons import Verdict, build_entry_ref, store_lessons
 from mailraft.gateway.learning.rspamd import RspamdClient, RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.queue.claim import Claim

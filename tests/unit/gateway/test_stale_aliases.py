@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from imap_gateway import run_single_node
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.aliases import table as alias_table
+from mailraft.accounts.aliases.references import AliasReferences
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops import alias_table
-from mailraft.cluster.ops.alias_references import AliasReferences
-from mailraft.gateway.common.addresses import AddressResolver
 
 DOMAINS = ["example.org"]
 INFO = "info@example.org"

@@ -11,7 +11,7 @@ import pytest
 from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, Consistency, ObjectType, errors
 from mailraft.node.services.accounts import logins
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 from three_nodes import ThreeNodes, run_three_nodes, wait_until
 
 # These hashes of the password "geheim" were generated with `doveadm pw`.

@@ -23,9 +23,9 @@ from prometheus_client import CollectorRegistry
 from tests.system.faults.network import ProxyNetwork
 
 from hostile_ports import create_tls_context
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.ops.certs.authority import Step
-from mailraft.cluster.ops.local import ports
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc, raft_pb2
 from mailraft.node.common.interfaces import Peer
 from mailraft.node.common.metrics import NodeMetrics

@@ -142,13 +142,13 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
         "node/replica/host": "import mailraft.router",
         "node/engine/store": "import mailraft.node.runtime",
         "mime/dates": "import mailraft.wire",
-        "gateway/sieve/runtime": "import time",
+        "sieve/runtime": "import time",
         "node/consensus/group": "import asyncio",
         "node/mailstore/messages": "from time import monotonic as m",
         "node/mailstore/accounts": "from grpc import aio",
     }
     node_layers = [f"mailraft.node.{each.parent.name}" for each in ROOT.glob("node/*/__init__.py")]
-    others = ["mailraft.node.server", "mailraft.router.core", "mailraft.gateway.sieve"]
+    others = ["mailraft.node.server", "mailraft.router.core", "mailraft.sieve"]
     packages = [*tidy.PACKAGES, *node_layers, *others]
     for directory in (tmp_path / package.replace(".", "/") for package in packages):
         directory.mkdir(parents=True, exist_ok=True)

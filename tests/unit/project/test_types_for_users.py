@@ -12,7 +12,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-PACKAGES = ("client", "cluster", "gateway", "mime", "node", "proto", "router", "wire")
+PACKAGES = (
+    *("accounts", "client", "cluster", "common", "gateway", "migrate", "mime", "node"),
+    *("objects", "passwords", "proto", "router", "sieve", "wire"),
+)
 PROGRAM = """
 from mailraft.client import Ack, AsyncClient
 

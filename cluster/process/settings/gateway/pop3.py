@@ -6,10 +6,10 @@ from typing import Self
 
 from pydantic import Field, field_validator, model_validator
 
+from mailraft.accounts.uidls.uidl_format import DEFAULT_FORMAT, UidlFormat
 from mailraft.cluster.process.settings.fields import MIB, ListenerAddress, Size, is_local_listener
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.gateway.pop3.settings import Pop3Options
-from mailraft.gateway.pop3.uidl_format import DEFAULT_FORMAT, UidlFormat
 
 
 class Pop3Settings(TlsSettings):

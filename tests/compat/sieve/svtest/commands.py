@@ -7,10 +7,10 @@ from typing import Any
 
 from tests.compat.sieve.svtest.session import CaseFailedError, Session
 
-from mailraft.gateway.sieve.call import Call
-from mailraft.gateway.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
-from mailraft.gateway.sieve.matching import KEYS, MATCH_TAGS, Matcher
-from mailraft.gateway.sieve.runtime import Condition, Statement, do_nothing
+from mailraft.sieve.call import Call
+from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
+from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
+from mailraft.sieve.runtime import Condition, Statement, do_nothing
 
 
 def define_extension(session: Session) -> Extension:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
-from mailraft.gateway.sieve import DEFAULT_LIMITS, Limits, Settings
-from mailraft.gateway.sieve.scanners import Scanner
+from mailraft.sieve import DEFAULT_LIMITS, Limits, Settings
+from mailraft.sieve.scanners import Scanner
 
 _LIMITS = {
     "sieve_variables_max_variable_size": "max_variable_bytes",

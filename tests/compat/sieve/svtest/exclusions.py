@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from mailraft.gateway.sieve.syntax import CommandNode, StringsNode, TagNode
+from mailraft.sieve.syntax import CommandNode, StringsNode, TagNode
 
 _OTHER_EXTENSION = re.compile(
     r'"(enotify|extlists|(?:mbox|server)metadata|vnd\.dovecot\.(?!testsuite)\w+)"'

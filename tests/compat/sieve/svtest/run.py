@@ -13,12 +13,12 @@ from tests.compat.sieve.svtest.commands import define_extension
 from tests.compat.sieve.svtest.exclusions import find_exclusion, remove_error_assertions
 from tests.compat.sieve.svtest.session import CaseFailedError, Session
 
-from mailraft.gateway.sieve.compiler import Compiler
-from mailraft.gateway.sieve.definitions import Extension
-from mailraft.gateway.sieve.errors import ScriptError
-from mailraft.gateway.sieve.parser import parse
-from mailraft.gateway.sieve.runtime import StopExecution
-from mailraft.gateway.sieve.syntax import CommandNode
+from mailraft.sieve.compiler import Compiler
+from mailraft.sieve.definitions import Extension
+from mailraft.sieve.errors import ScriptError
+from mailraft.sieve.parser import parse
+from mailraft.sieve.runtime import StopExecution
+from mailraft.sieve.syntax import CommandNode
 
 REQUIRED_SHARE = 0.98
 

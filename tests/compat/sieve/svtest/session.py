@@ -12,18 +12,18 @@ from pathlib import Path
 
 from tests.compat.sieve.svtest.configuration import Configuration
 
-from mailraft.gateway import sieve
-from mailraft.gateway.imap.errors import NoError
-from mailraft.gateway.imap.mailbox import names
+from mailraft import sieve
+from mailraft.gateway.mailboxes import names
+from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
 from mailraft.gateway.outgoing.vacation import compose_vacation
-from mailraft.gateway.sieve.definitions import Extension
-from mailraft.gateway.sieve.extensions import EXTENSIONS
-from mailraft.gateway.sieve.flags import get_default_flags
-from mailraft.gateway.sieve.runtime import Runtime
-from mailraft.gateway.sieve.text import to_octets
+from mailraft.sieve.definitions import Extension
+from mailraft.sieve.extensions import EXTENSIONS
+from mailraft.sieve.flags import get_default_flags
+from mailraft.sieve.runtime import Runtime
+from mailraft.sieve.text import to_octets
 
 _DEFAULT_MESSAGE = (
     b"From: sender@example.com\nTo: recipient@example.org\nSubject: Frop!\n\nFriep!\n"

@@ -30,7 +30,7 @@ from mailraft.cluster.backup.stores import bucket, key_file, lease
 from mailraft.cluster.backup.stores.bucket import BucketStore
 from mailraft.cluster.backup.stores.encrypted import EncryptedStore
 from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
-from mailraft.wire.object_storage import BucketUnavailableError
+from mailraft.objects.s3 import BucketUnavailableError
 from memory_bucket import MemoryBucket
 
 Objects = dict[str, bytes]

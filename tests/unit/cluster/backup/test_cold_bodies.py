@@ -31,9 +31,9 @@ from mailraft.cluster.backup.verify import verify
 from mailraft.node.admin import backup_source
 from mailraft.node.cold.monitor import AccessMonitor
 from mailraft.node.server import NodeOptions
+from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.object_storage import BucketUnavailableError
 
 pytestmark = pytest.mark.slow
 

@@ -22,7 +22,7 @@ from mailraft.cluster.backup.stores.key_file import add_key, create_key_file, lo
 from mailraft.cluster.backup.stores.opening import open_backup_store, open_for_dry_run
 from mailraft.cluster.cli.backup.backup import app
 from mailraft.node.cold.access import ColdAccess, ColdAccessError, ColdOptions
-from mailraft.wire.encryption import KeyRing
+from mailraft.objects.encryption import KeyRing
 
 MESSAGES = [b"Subject: first\r\n\r\n", b"Subject: second\r\n\r\n"]
 

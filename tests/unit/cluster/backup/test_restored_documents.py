@@ -11,6 +11,11 @@ from typing import Any
 import pytest
 
 from imap_gateway import run_single_node
+from mailraft.accounts.aliases.references import AliasChange
+from mailraft.accounts.copy import rename
+from mailraft.accounts.copy.rename_documents import DocumentCopy
+from mailraft.accounts.lessons import Verdict, build_entry_ref, store_lessons
+from mailraft.accounts.queue.entries import Entry, now_ms
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -31,12 +36,7 @@ from mailraft.cluster.backup.restoring.restore import (
 )
 from mailraft.cluster.backup.stream import LogArchiver
 from mailraft.cluster.backup.verify import verify
-from mailraft.cluster.ops import rename
-from mailraft.cluster.ops.alias_references import AliasChange
-from mailraft.cluster.ops.rename_documents import DocumentCopy
-from mailraft.cluster.progress import show_progress
-from mailraft.gateway.learning.lessons import Verdict, build_entry_ref, store_lessons
-from mailraft.gateway.queue.entries import Entry, now_ms
+from mailraft.common.progress import show_progress
 from mailraft.node.engine import keys
 from mailraft.wire.credentials import Insecure
 

@@ -12,6 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.aliases import table as alias_table
+from mailraft.accounts.aliases.references import AliasChange, AliasReferences
+from mailraft.accounts.copy.rename import AccountRename
+from mailraft.accounts.keywords import KeywordSpellings
 from mailraft.client import AsyncClient, Consistency, NewMessage, paths
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
@@ -21,12 +26,7 @@ from mailraft.cluster.backup.restoring.restore import (
     restore_account,
     restore_cluster,
 )
-from mailraft.cluster.ops import alias_table
-from mailraft.cluster.ops.alias_references import AliasChange, AliasReferences
-from mailraft.cluster.ops.rename import AccountRename
-from mailraft.cluster.progress import show_progress
-from mailraft.gateway.common.addresses import AddressResolver
-from mailraft.gateway.common.keywords import KeywordSpellings
+from mailraft.common.progress import show_progress
 from mailraft.v1 import message_pb2
 from mailraft.wire.credentials import Insecure
 from three_nodes import run_three_nodes

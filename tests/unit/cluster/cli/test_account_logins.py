@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
+from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE
+from mailraft.accounts.logins import passwd_file
 from mailraft.client import Client, errors
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops import passwd_file
-from mailraft.gateway.common.directory import FORWARD_ATTRIBUTE
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 from served_node import serve_node
 
 DIGEST = "sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"

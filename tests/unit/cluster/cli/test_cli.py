@@ -18,9 +18,9 @@ from mailraft.cluster.cli import app, output
 from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import CertificateError, CorpusError, ExitCode
+from mailraft.cluster.local import ports, runfile
+from mailraft.cluster.local.runfile import RunFile, RunningProcess
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports, runfile
-from mailraft.cluster.ops.local.runfile import RunFile, RunningProcess
 from mailraft.cluster.process import logs
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.server.access import Role

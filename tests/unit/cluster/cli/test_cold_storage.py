@@ -19,13 +19,13 @@ from mailraft.cluster.backup.stores.key_file import add_key, create_key_file
 from mailraft.cluster.control.member import ClusterMember
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 from mailraft.node.cold.access import ColdOptions
 from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.server import NodeOptions
+from mailraft.objects.s3 import BucketDeniedError, BucketUnavailableError
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.object_storage import BucketDeniedError, BucketUnavailableError
 from memory_bucket import MemoryBucket
 
 pytestmark = pytest.mark.slow

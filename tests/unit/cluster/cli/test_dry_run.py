@@ -14,7 +14,7 @@ from typer.testing import Result
 from cli_runner import run_line
 from mailraft.cluster.backup.stores import opening
 from mailraft.cluster.cli.mail import import_account
-from mailraft.cluster.migrate.imports.state import ImportState
+from mailraft.migrate.imports.state import ImportState
 from memory_bucket import MemoryBucket
 from served_node import serve_node
 

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
+from mailraft.accounts.copy.rename import AccountRename
 from mailraft.client import Client, NewMessage
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.mail import change
 from mailraft.cluster.cli.mail.mailbox import complete
 from mailraft.cluster.errors import ExitCode
-from mailraft.cluster.ops.rename import AccountRename
 from mailraft.node.services.reading import snippets
 from served_node import serve_node
 

@@ -13,14 +13,14 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from imap_gateway import PASSWORD, run_gateway
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, Client, errors
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.mail import bulk
 from mailraft.cluster.errors import ExitCode, UnreachableError
-from mailraft.cluster.migrate.sources.imap import ImapSource
-from mailraft.cluster.migrate.sources.template import LocationTemplate
-from mailraft.gateway.common.addresses import AddressResolver
-from mailraft.wire import passwords
+from mailraft.migrate.sources.imap import ImapSource
+from mailraft.migrate.sources.template import LocationTemplate
+from mailraft.passwords import hashes as passwords
 from served_node import serve_node
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from mailraft.accounts.queue.entries import EntryRef, build_entry, now_ms
 from mailraft.client import Client, PutDocument
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
-from mailraft.gateway.queue.entries import EntryRef, build_entry, now_ms
 from served_node import serve_node
 
 

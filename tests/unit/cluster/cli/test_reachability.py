@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 
 from mailraft.cluster.cli import app, reachability
 from mailraft.cluster.errors import CertificateError, ExitCode, UnreachableError
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops import status
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.wire import credentials, errors
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure

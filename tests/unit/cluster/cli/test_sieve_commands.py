@@ -7,10 +7,10 @@ import json
 import pytest
 from typer.testing import CliRunner
 
+from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import Client, PutDocument
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
-from mailraft.gateway.filtering.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from served_node import serve_node
 
 SCRIPT = 'require "fileinto";\r\nfileinto "Grüße";\r\n'

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from mailraft.accounts.addresses.directory import forwarding_targets
 from mailraft.client import Client, Consistency
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
-from mailraft.gateway.common.directory import forwarding_targets
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 from served_node import serve_node
 
 SAMPLES = Path(__file__).parents[3] / "data" / "aliases"

@@ -17,8 +17,8 @@ from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.doctor import clock
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops.certs import authority
-from mailraft.cluster.ops.local import ports
 from mailraft.wire.server.access import Role
 
 

@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from mailraft.cluster.cli import app
-from mailraft.cluster.ops.redaction import Redactor
+from mailraft.cluster.doctor.redaction import Redactor
 from mailraft.wire.server.slow_log import EVENT
 
 REDACTOR = Redactor({"10.0.0.1": "host-of-n1", "mx1.example.org": "host-of-n2"}, key=b"k" * 32)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.ops.local.cold_storage import KEY_FILE, prepare_settings
+from mailraft.cluster.local.cold_storage import KEY_FILE, prepare_settings
 
 
 def test_later_runs_keep_the_bucket_and_the_key(tmp_path: Path) -> None:

@@ -11,11 +11,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 
 TAKES_PORTS = """
 import random, sys
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 random.seed(1)
 print(*ports.choose(20), flush=True)
 sys.stdin.read()

@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from host_certificates import write_certificate
 from mailraft.cluster.cli import app
+from mailraft.cluster.doctor.bundle import read_configuration
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.ops.bundle import read_configuration
 from mailraft.cluster.process import gateway, settings
 
 DEFAULT = 'tls_certificate = "a.pem"\ntls_key = "a.key"\n'

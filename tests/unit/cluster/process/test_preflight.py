@@ -14,7 +14,7 @@ from broken_settings import BROKEN_SETTINGS
 from doctor_host import InstalledHost
 from mailraft.cluster.cli import app
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.ops.bundle import read_configuration
+from mailraft.cluster.doctor.bundle import read_configuration
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.preflight.listeners import is_overlapping
 from mailraft.node.engine.store import Store

@@ -5,8 +5,8 @@ import pytest
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.gateway import load_filter_options
 from mailraft.cluster.process.settings import GatewaySettings
-from mailraft.gateway.sieve import Settings
-from mailraft.gateway.sieve.scanners import Scanner
+from mailraft.sieve import Settings
+from mailraft.sieve.scanners import Scanner
 
 
 def load(**values):

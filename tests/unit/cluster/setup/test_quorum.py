@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.ops.local import ports
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.setup import quorum
 from mailraft.internal.v1.peer_service_pb2 import GetPositionResponse as Position

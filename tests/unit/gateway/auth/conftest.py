@@ -8,7 +8,7 @@ from imap_gateway import PASSWORD
 from login_hook import run_hook
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth import throttle
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 
 PASSWORD_HASH = passwords.hash_password(PASSWORD)
 

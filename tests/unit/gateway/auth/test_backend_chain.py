@@ -8,6 +8,7 @@ import pytest
 
 from imap_gateway import PASSWORD, log_in_with_password
 from login_gateway import PROTOCOLS, run_login_gateway
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import errors
 from mailraft.gateway.auth import calls, throttle
 from mailraft.gateway.auth.authenticator import (
@@ -25,7 +26,6 @@ from mailraft.gateway.auth.logins import (
     LoginOptions,
     LoginThrottledError,
 )
-from mailraft.gateway.common.addresses import AddressResolver
 
 
 class FakeDirectory(Authenticator):

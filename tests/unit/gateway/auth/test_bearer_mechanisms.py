@@ -8,6 +8,7 @@ import pytest
 
 from imap_gateway import PASSWORD
 from login_gateway import PROTOCOLS, run_login_gateway
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.gateway.auth import sasl, throttle
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -17,7 +18,6 @@ from mailraft.gateway.auth.authenticator import (
     SecretKind,
 )
 from mailraft.gateway.auth.logins import LoginManager, LoginOptions
-from mailraft.gateway.common.addresses import AddressResolver
 
 RESPONSES = {
     "OAUTHBEARER": "n,a={},\x01host=mail.example.org\x01port=143\x01auth=Bearer {}\x01\x01",

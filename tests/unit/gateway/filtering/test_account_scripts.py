@@ -6,17 +6,18 @@ import asyncio
 
 import pytest
 
-from mailraft.client import AsyncClient
-from mailraft.gateway.filtering import error_log, scripts
-from mailraft.gateway.filtering.error_log import ScriptFailure, append_failure, parse_failures
-from mailraft.gateway.filtering.script_errors import (
+from mailraft.accounts.scripts import error_log
+from mailraft.accounts.scripts import store as scripts
+from mailraft.accounts.scripts.error_log import ScriptFailure, append_failure, parse_failures
+from mailraft.accounts.scripts.script_errors import (
     InvalidScriptError,
     ScriptActiveError,
     ScriptExistsError,
     ScriptNotFoundError,
     TooManyScriptsError,
 )
-from mailraft.gateway.filtering.scripts import AccountScripts
+from mailraft.accounts.scripts.store import AccountScripts
+from mailraft.client import AsyncClient
 
 
 def run_before_next_write(client, rival_change):

@@ -22,8 +22,9 @@ from filtered_mail import (
     run_filtering_gateway,
 )
 from imap_gateway import run_single_node
+from mailraft.accounts.keywords import parse_spellings
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
-from mailraft.gateway.common.keywords import parse_spellings
 from mailraft.gateway.filtering import evaluation
 from mailraft.gateway.filtering.dry_run import evaluate_message
 from mailraft.gateway.filtering.global_scripts import (
@@ -32,8 +33,7 @@ from mailraft.gateway.filtering.global_scripts import (
     GlobalScriptSources,
 )
 from mailraft.gateway.filtering.options import FilterOptions
-from mailraft.gateway.filtering.scripts import AccountScripts
-from mailraft.gateway.sieve import MarkDuplicate, Store
+from mailraft.sieve import MarkDuplicate, Store
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 module_fixture = pytest_asyncio.fixture(scope="module", loop_scope="module")

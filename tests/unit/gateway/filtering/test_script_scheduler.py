@@ -11,7 +11,7 @@ import pytest
 from mailraft.client import errors
 from mailraft.gateway.filtering import scheduler as module
 from mailraft.gateway.filtering.scheduler import Clock, MessageViews, ScriptScheduler
-from mailraft.gateway.sieve import Message
+from mailraft.sieve import Message
 
 RAW = b"Subject: hello\r\n\r\n" + b"x" * module.INLINE_READ_MAX_BYTES
 VIEWS = MessageViews(len(RAW), lambda offset, count: RAW[offset : offset + count])

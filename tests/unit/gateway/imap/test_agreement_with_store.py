@@ -9,7 +9,7 @@ import pytest
 
 from imap_client import ImapTestClient
 from mailraft.client import AsyncClient
-from mailraft.gateway.imap.message import content
+from mailraft.gateway.mailboxes import content
 from mailraft.node.mailstore.queries.search import base_subject
 from mailraft.node.services.mime import parts
 from mailraft.node.services.mime.derive import derive

@@ -12,7 +12,7 @@ from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.connection import ImapConnection
-from mailraft.gateway.imap.errors import NoError
+from mailraft.gateway.mailboxes.imap_errors import NoError
 
 
 @pytest.mark.parametrize("level", [3, 4])

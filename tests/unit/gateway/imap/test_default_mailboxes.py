@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from mailraft.client import AsyncClient, MailboxRole, errors
-from mailraft.gateway.imap.mailbox.defaults import DEFAULT_MAILBOXES, create_default_mailboxes
+from mailraft.gateway.mailboxes.defaults import DEFAULT_MAILBOXES, create_default_mailboxes
 
 
 @pytest.fixture

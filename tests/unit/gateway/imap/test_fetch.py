@@ -19,7 +19,8 @@ from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient, errors
 from mailraft.client.aio import bodies
 from mailraft.gateway.imap.grammar.output import ResponseWriter
-from mailraft.gateway.imap.message import content, decoded, envelope, header_fields
+from mailraft.gateway.imap.message import decoded, envelope, header_fields
+from mailraft.gateway.mailboxes import content
 from mailraft.mime.raw_fields import select_fields
 from mailraft.mime.transfer_streams import DECODERS
 

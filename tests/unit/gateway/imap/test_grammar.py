@@ -9,15 +9,15 @@ import pytest
 
 import fuzzing
 from mailraft.gateway.imap.commands.listing import compile_patterns
-from mailraft.gateway.imap.errors import BadError, ByeError, ImapError
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.fetch import SectionSpec
 from mailraft.gateway.imap.grammar.output import format_string
 from mailraft.gateway.imap.grammar.parser import parse
 from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import STAR
 from mailraft.gateway.imap.grammar.search import SearchKey
 from mailraft.gateway.imap.message.envelope import format_envelope, parse_envelope_addresses
+from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError, ImapError
+from mailraft.gateway.mailboxes.section_spec import SectionSpec
 from mailraft.mime import utf7
 
 COMMANDS = [

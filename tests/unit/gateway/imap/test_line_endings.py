@@ -8,7 +8,7 @@ import pytest
 
 from imap_client import ImapTestClient
 from mailraft.client import AsyncClient
-from mailraft.gateway.imap.message import content
+from mailraft.gateway.mailboxes import content
 from mailraft.node.services.reading import line_ends
 
 MAIL = b"""\

@@ -12,7 +12,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.auth import throttle
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.settings import FAILED_LOGINS_MAX
-from mailraft.wire import passwords
+from mailraft.passwords import hashes as passwords
 
 
 @pytest.fixture

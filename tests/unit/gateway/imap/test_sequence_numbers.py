@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from mailraft.gateway.imap.mailbox import uids
+from mailraft.gateway.mailboxes import uids
 
 SEED = 7
 

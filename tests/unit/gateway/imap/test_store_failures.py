@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from mailraft.accounts.retry import write_once
 from mailraft.client import LevelNotMetError, errors
-from mailraft.gateway.common.retry import write_once
-from mailraft.gateway.imap.errors import ByeError, from_store_error
-from mailraft.gateway.imap.mailbox import uids
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
+from mailraft.gateway.mailboxes import uids
+from mailraft.gateway.mailboxes.imap_errors import ByeError, from_store_error
 from mailraft.v1 import change_pb2, error_pb2, mailbox_pb2
 
 

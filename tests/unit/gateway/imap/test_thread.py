@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 import pytest
 
 from imap_client import ImapTestClient
-from mailraft.gateway.common.pacing import Pacer
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.imap.search import threads
 from mailraft.gateway.imap.search.forest import Forest
 from mailraft.v1.message_pb2 import Message

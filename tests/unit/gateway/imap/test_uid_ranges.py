@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from mailraft.gateway.imap.mailbox import uids
+from mailraft.gateway.mailboxes import uids
 
 
 def test_ranges_behave_like_sets() -> None:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginManager
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.managesieve.settings import ManageSieveSettings
 from managesieve_client import PASSWORD_HASH, ManageSieveTestClient, connect

@@ -10,11 +10,12 @@ import pytest
 
 import imap_gateway
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.scripts import store as scripts
+from mailraft.accounts.scripts import validation
+from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.gateway.auth.logins import LoginManager
-from mailraft.gateway.common.addresses import AddressResolver
-from mailraft.gateway.filtering import scripts, validation
-from mailraft.gateway.filtering.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.gateway.managesieve.server import ManageSieveServer
 from mailraft.gateway.managesieve.settings import ManageSieveSettings
 from managesieve_client import PASSWORD_HASH, connect

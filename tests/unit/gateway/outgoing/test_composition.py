@@ -18,7 +18,7 @@ from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
 from mailraft.gateway.outgoing.smtp import DataEncoder
 from mailraft.gateway.outgoing.vacation import compose_vacation, derive_reply_key
-from mailraft.gateway.sieve.actions import Redirect, Reject, Vacation
+from mailraft.sieve.actions import Redirect, Reject, Vacation
 
 POLICY = OutgoingPolicy("mx1.example.org")
 AWAY = Vacation("I am away.", "handle", 86_400)

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field, replace
 import pytest
 from prometheus_client import CollectorRegistry
 
+from mailraft.accounts.queue import admin
 from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.outgoing.smtp import SmtpRelay
-from mailraft.gateway.queue import admin, runner
+from mailraft.gateway.queue import runner
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.gateway.queue.service import PreparedEntry, WorkQueue

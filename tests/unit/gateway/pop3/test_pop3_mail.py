@@ -10,9 +10,9 @@ from itertools import pairwise
 import pytest
 
 from fuzzing import get_input_count, get_seed, mutate_bytes
+from mailraft.accounts.uidls.saved_uidls import SavedUidl, save_uidls
 from mailraft.client import AsyncClient, Consistency, MessageView, PutDocument, errors
 from mailraft.gateway.pop3 import listing, mail_commands, maildrop
-from mailraft.gateway.pop3.saved_uidls import SavedUidl, save_uidls
 from mailraft.gateway.pop3.transfer import MessageEncoder
 from mailraft.v1 import common_pb2
 from managesieve_client import PASSWORD_HASH

@@ -11,11 +11,11 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from listeners import run_listener
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient, errors
 from mailraft.cluster.ops.certs import authority
 from mailraft.gateway.auth import throttle
 from mailraft.gateway.auth.logins import LoginManager
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.pop3.server import Pop3Server
 from mailraft.gateway.pop3.settings import Pop3Options

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mailraft.gateway.pop3.uidl_format import DEFAULT_FORMAT, UidlFormat
+from mailraft.accounts.uidls.uidl_format import DEFAULT_FORMAT, UidlFormat
 
 
 @pytest.mark.parametrize(

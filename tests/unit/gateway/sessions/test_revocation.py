@@ -12,6 +12,7 @@ import pytest
 import managesieve_client
 from imap_client import connect_client
 from imap_gateway import PASSWORD
+from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -26,7 +27,6 @@ from mailraft.gateway.auth.logins import (
     LoginManager,
     LoginOptions,
 )
-from mailraft.gateway.common.addresses import AddressResolver
 from mailraft.gateway.common.watching import AccountWatchRegistry
 from mailraft.gateway.sessions import revocation
 from mailraft.gateway.sessions.registry import SessionRegistry

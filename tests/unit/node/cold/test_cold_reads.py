@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, Counter
 from cold_cluster import run_cold_cluster
 from indexed_node import in_body
 from mailraft.client import AsyncClient, Client, Consistency, NewMessage, errors
-from mailraft.cluster.migrate.exports.exporter import Exporter, ExportFormat, open_target
+from mailraft.migrate.exports.exporter import Exporter, ExportFormat, open_target
 from mailraft.node.cold import reader
 from mailraft.node.cold.access import ColdOptions
 from mailraft.node.common.throttle import Throttle
@@ -20,10 +20,10 @@ from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.search_index import cold_bodies
 from mailraft.node.services import reparse
+from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.router.server import service
 from mailraft.wire import tokens
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.object_storage import BucketUnavailableError
 from three_nodes import wait_until
 
 pytestmark = pytest.mark.slow

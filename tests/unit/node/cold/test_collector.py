@@ -26,9 +26,9 @@ from mailraft.node.common.interfaces import Proposal
 from mailraft.node.common.metrics import ColdMetrics
 from mailraft.node.mailstore import renumber
 from mailraft.node.mailstore.cold import names, rows
+from mailraft.objects.encryption import EncryptionKey, KeyRing
+from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.v1 import common_pb2
-from mailraft.wire.encryption import EncryptionKey, KeyRing
-from mailraft.wire.object_storage import BucketUnavailableError
 from memory_bucket import MemoryBucket
 
 KEYS = KeyRing((EncryptionKey.generate(),))

@@ -8,8 +8,8 @@ import pytest
 
 from cold_cluster import run_cold_cluster
 from mailraft.node.cold.continuity import accept_bucket
-from mailraft.wire.encryption import EncryptionKey, KeyRing
-from mailraft.wire.object_storage import BucketError
+from mailraft.objects.encryption import EncryptionKey, KeyRing
+from mailraft.objects.s3 import BucketError
 from three_nodes import wait_until
 
 pytestmark = pytest.mark.slow

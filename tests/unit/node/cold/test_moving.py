@@ -15,8 +15,8 @@ from mailraft.node.cold import ages, mover, pack_writer
 from mailraft.node.cold.access import ColdOptions
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.cold import rows, summaries
+from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.wire import bodies
-from mailraft.wire.object_storage import BucketUnavailableError
 from memory_bucket import MemoryBucket
 from three_nodes import wait_until
 

@@ -7,7 +7,7 @@ import hashlib
 import pytest
 
 from mailraft.node.cold import pack
-from mailraft.wire.encryption import EncryptionKey, KeyRing, UnknownKeyError
+from mailraft.objects.encryption import EncryptionKey, KeyRing, UnknownKeyError
 
 KEYS = KeyRing((EncryptionKey.generate(),))
 BODIES = [pack.PackBody(7, 0, b"first"), pack.PackBody(1 << 40, 3, b"second" * 20_000)]

@@ -25,9 +25,9 @@ from mailraft.node.engine.files.kept_store import KeptStore
 from mailraft.node.engine.store import DATABASE_DIRECTORY
 from mailraft.node.repair.body_audit import BodyAudit
 from mailraft.node.repair.pack_scrub import READ_EVERY_DAYS
+from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.wire import bodies, errors
 from mailraft.wire.credentials import Insecure
-from mailraft.wire.object_storage import BucketUnavailableError
 from three_nodes import wait_until
 
 pytestmark = pytest.mark.slow

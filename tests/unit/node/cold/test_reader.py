@@ -14,15 +14,15 @@ from mailraft.node.cold.access import ColdAccess, ColdAccessError, ColdOptions
 from mailraft.node.cold.ranges import PackObject, read_pack_range
 from mailraft.node.cold.reader import ColdReader, PackUnreadableError
 from mailraft.node.common.metrics import ColdMetrics
-from mailraft.wire import errors
-from mailraft.wire.encryption import (
+from mailraft.objects.encryption import (
     HEADER_BYTES,
     SEGMENT_BYTES,
     DecryptionError,
     EncryptionKey,
     KeyRing,
 )
-from mailraft.wire.object_storage import BucketUnavailableError
+from mailraft.objects.s3 import BucketUnavailableError
+from mailraft.wire import errors
 from memory_bucket import MemoryBucket
 
 KEYS = KeyRing((EncryptionKey(bytes(range(32))),))

@@ -14,7 +14,7 @@ from mailraft.node.cold.readiness import (
     read_probe,
 )
 from mailraft.node.common.interfaces import Configuration, Peer, replica_id
-from mailraft.wire.encryption import EncryptionKey, KeyRing
+from mailraft.objects.encryption import EncryptionKey, KeyRing
 from memory_bucket import MemoryBucket
 
 KEYS = KeyRing((EncryptionKey.generate(),))

@@ -12,9 +12,9 @@ from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold import disk_check, pack_reader, recall
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.mailstore import rules
+from mailraft.objects.encryption import SEGMENT_BYTES, EncryptionKey, KeyRing, read_key_id
+from mailraft.objects.s3 import BucketDeniedError
 from mailraft.wire import errors
-from mailraft.wire.encryption import SEGMENT_BYTES, EncryptionKey, KeyRing, read_key_id
-from mailraft.wire.object_storage import BucketDeniedError
 from three_nodes import wait_until
 
 

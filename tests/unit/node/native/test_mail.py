@@ -10,7 +10,7 @@ import random
 import pytest
 
 import fuzzing
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 from mailraft.node.native.library import core
 from mailraft.node.services.mime.derive import is_complete
 from native_comparison import needs_core

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.unit.node.services.test_node import ALICE, delivery, expect_error, start_fake_node
 from tests.unit.node.services.test_upload import chunks, header, send
 
-from mailraft.cluster.migrate.corpus import Corpus, default_path
+from mailraft.migrate.corpus import Corpus, default_path
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.parts import PARTS_MAX
 from mailraft.node.services.mime import parts as mime

@@ -1,0 +1,1 @@
+"""What an account consists of besides its mail, independently of any protocol."""

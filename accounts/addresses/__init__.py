@@ -1,0 +1,1 @@
+"""Resolves mail addresses and login names to accounts."""

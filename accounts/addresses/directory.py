@@ -1,0 +1,320 @@
+"""Looks up the account or alias for an address, in the search order of Postfix's virtual(5)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Final, NamedTuple, Self
+
+from mailraft.accounts.addresses.name_index import NameIndex
+from mailraft.accounts.addresses.syntax import (
+    RECIPIENT_DELIMITER,
+    MailAddress,
+    ascii_domain,
+    fold,
+    has_control_characters,
+)
+from mailraft.client import AsyncClient, Consistency
+from mailraft.v1 import account_pb2, login_pb2
+from mailraft.wire import errors, limits
+
+# An alias cannot have the same name as an account. An account that forwards its mail therefore
+# lists the forwarding addresses in this attribute, one per line.
+FORWARD_ATTRIBUTE: Final = "mailraft.forward"
+# This attribute holds the time at which the forwarding addresses were set, in milliseconds.
+FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
+# The name index may be this old. For that long, an existing name can hide a new and more specific
+# name that is not stored in canonical (lower-case) form.
+INDEX_MAX_AGE_S: Final = 5.0
+
+# This returns the name of the user to whom an external login back end assigns an address, or None.
+RecipientLookup = Callable[[MailAddress], Awaitable[str | None]]
+
+
+class UnusableNameError(errors.UnavailableError):
+    """A login back end has named a user who cannot have an account.
+
+    The error is temporary, because the user exists and an administrator can remove the cause.
+    """
+
+
+class DirectoryEntry(NamedTuple):
+    """An account or an alias that an address lookup has found.
+
+    `targets` holds the targets of an alias or the forwarding addresses of an account, and
+    `targets_set_ms` the time at which they were stored, or 0 if that is unknown. `extension` is the
+    address extension that `name` did not match. `predecessor_deleted_ms` is the time at which an
+    earlier account with the same name was deleted, or 0 if there was none.
+    """
+
+    name: str
+    is_account: bool
+    targets: tuple[str, ...] = ()
+    extension: str = ""
+    targets_set_ms: int = 0
+    predecessor_deleted_ms: int = 0
+
+    @classmethod
+    def from_account(cls, account: account_pb2.Account) -> Self:
+        """Return the directory entry for an account, with its forwarding addresses as the
+        targets.
+        """
+        set_ms = account.attributes.get(FORWARD_TIME_ATTRIBUTE, "")
+        return cls(
+            account.account_id,
+            is_account=True,
+            targets=forwarding_targets(account),
+            targets_set_ms=int(set_ms) if set_ms.isdecimal() else 0,
+            predecessor_deleted_ms=account.predecessor_deleted_time_ms,
+        )
+
+    @classmethod
+    def from_alias(cls, alias: login_pb2.Alias) -> Self:
+        """Return the directory entry for an alias."""
+        targets, set_ms = tuple(alias.targets), alias.created_time_ms
+        return cls(alias.name, is_account=False, targets=targets, targets_set_ms=set_ms)
+
+
+def forwarding_targets(account: account_pb2.Account) -> tuple[str, ...]:
+    """Return the addresses that receive a copy of the account's mail."""
+    return tuple(filter(None, account.attributes.get(FORWARD_ATTRIBUTE, "").split("\n")))
+
+
+def with_forwarding(account: account_pb2.Account, targets: Sequence[str]) -> dict[str, str]:
+    """Return the attributes of an account with its forwarding addresses replaced by `targets`."""
+    attributes = dict(account.attributes)
+    attributes[FORWARD_ATTRIBUTE] = "\n".join(targets)
+    attributes[FORWARD_TIME_ATTRIBUTE] = str(time.time_ns() // 1_000_000)
+    if not targets:
+        del attributes[FORWARD_ATTRIBUTE], attributes[FORWARD_TIME_ATTRIBUTE]
+    return attributes
+
+
+def canonicalize(name: str, domains: Sequence[str]) -> str:
+    """Return the id that a new account gets for a user name: folded, and without a local domain."""
+    address = MailAddress.parse(fold(name))
+    is_local = not domains or address.domain in map(ascii_domain, domains)
+    # Without its domain, `a@b@example.org` would be taken for the address `a@b`.
+    if is_local and "@" not in address.local_part:
+        return address.local_part
+    return address.to_unquoted()
+
+
+class AddressDirectory:
+    """Looks up accounts and aliases for one request, and reads each name at most once.
+
+    In the given domains, `user@domain` maps to the name `user`. If no domains are given, this
+    applies to every domain. All lookups raise MailraftError if the store does not respond.
+    """
+
+    def __init__(self, mail: AsyncClient, index: NameIndex, domains: Sequence[str]) -> None:
+        self._client, self._index = mail, index
+        self._domains = [ascii_domain(each) for each in domains]
+        self._entries: dict[str, DirectoryEntry | None] = {}
+        self._accounts: dict[str, account_pb2.Account] = {}
+        self._deleted_ms: dict[str, int] = {}  # This is for names that have no account at present.
+        self._assumed: dict[str, DirectoryEntry] = {}
+        self._index_refreshed = False
+
+    def assume(self, entry: DirectoryEntry) -> None:
+        """Make later lookups treat the entry as stored, so that it can be validated before a
+        write.
+        """
+        self._assumed[fold(entry.name)] = self._entries[entry.name] = entry
+
+    def hide(self, name: str) -> None:
+        """Make later lookups behave as if no account or alias had exactly this name."""
+        self._entries[name] = None
+
+    def get_account(self, entry: DirectoryEntry) -> account_pb2.Account:
+        """Return the account of an entry as it was read, or only its id if it is not stored."""
+        return self._accounts.get(entry.name) or account_pb2.Account(account_id=entry.name)
+
+    def is_local(self, domain: str) -> bool:
+        """Return whether the domain is local, which means that `user@domain` maps to `user`."""
+        return not self._domains or ascii_domain(domain) in self._domains
+
+    def is_own_account(self, address: MailAddress, entry: DirectoryEntry) -> bool:
+        """Return whether the entry is an account that the address names directly, without an
+        alias.
+        """
+        return entry.is_account and any(
+            fold(key) == fold(entry.name) for key, _ in self._search_keys(address)
+        )
+
+    async def find(
+        self, address: MailAddress, *, accounts_only: bool = False
+    ) -> DirectoryEntry | None:
+        """Return the most specific account or alias that matches the address, ignoring
+        catch-alls.
+        """
+        return await self._search(list(self._search_keys(address)), accounts_only=accounts_only)
+
+    async def find_name(self, name: str) -> DirectoryEntry | None:
+        """Return the account or alias with this name, in any letter case or encoding, or None."""
+        return await self._search([(name, "")])
+
+    async def find_user(self, user_name: str) -> DirectoryEntry:
+        """Return the account of a user whom a login back end has named. It may not exist yet.
+
+        Aliases and address extensions are not followed, because a user named `info` or `alice+x`
+        must not gain access to the account `alice`. Nor does such a user get a new account, which
+        would take over that mail. Raises UnusableNameError.
+        """
+        name = canonicalize(user_name, self._domains)
+        address = MailAddress.parse(name)
+        if (
+            not address.local_part
+            or '"' in user_name  # Unquoting would give the user `"alice"` the account `alice`.
+            or has_control_characters(name)
+            or len(name.encode()) > limits.ACCOUNT_ID_MAX_BYTES
+        ):
+            raise UnusableNameError("a login back end has returned a name that is no account id")
+        names = dict.fromkeys([fold(user_name), name])
+        keys = [(each, "") for each in names]
+        if self._domains and not MailAddress.parse(user_name).domain:
+            keys.append((address._replace(domain=self._domains[0]).to_unquoted(), ""))
+        if entry := await self._search(keys, accounts_only=True):
+            return entry
+        if any(self._entries.get(each) for key in names for each in self._candidate_names(key)):
+            raise UnusableNameError("a login back end has returned the name of an alias as a user")
+        if RECIPIENT_DELIMITER in address.local_part:
+            for key, _ in keys:
+                if (entry := await self.find(MailAddress.parse(key))) and entry.extension:
+                    raise UnusableNameError(
+                        "a login back end has returned another user's address with an extension"
+                    )
+        self._index.check_available()  # The account may exist in another letter case.
+        return DirectoryEntry(name, is_account=True)
+
+    async def find_external(
+        self, address: MailAddress, look_up: RecipientLookup
+    ) -> DirectoryEntry | None:
+        """Return the account to which a login back end assigns the address, or None."""
+        user, delimiter, extension = address.local_part.partition(RECIPIENT_DELIMITER)
+        if name := await look_up(address):
+            return await self.find_user(name)
+        if user and delimiter and (name := await look_up(address._replace(local_part=user))):
+            return (await self.find_user(name))._replace(extension=extension)
+        return None
+
+    async def find_catch_all(self, domain: str) -> DirectoryEntry | None:
+        """Return the catch-all alias `@domain`, or None if the domain has none."""
+        return await self.find_name(f"@{domain}") if domain else None
+
+    async def find_target(
+        self, holder: DirectoryEntry, target: str, domain: str
+    ) -> DirectoryEntry | None:
+        """Return the account or alias that one target of the alias `holder` refers to, or None.
+
+        A target without a domain is also looked up in `domain`. Catch-all aliases are ignored.
+        """
+        address = MailAddress.parse(target)
+        entry = await self.find(address)
+        if entry is None and not address.domain:
+            address = address._replace(domain=domain)
+            entry = await self.find(address)
+        if entry is not None and entry.name == holder.name:
+            # An alias that contains its own address keeps a copy in the account of that address.
+            return await self.find(address, accounts_only=True)
+        return entry
+
+    async def is_stale(
+        self,
+        holder: DirectoryEntry,
+        target: str,
+        domain: str,
+        look_up: RecipientLookup | None = None,
+    ) -> bool:
+        """Return whether an alias target was meant for a deleted account whose name is reused.
+
+        Aliases and accounts are in different shards, so DeleteAccount cannot remove the target. A
+        name that `look_up` knows counts as reused, because a delivery would create its account.
+        """
+        if not holder.targets_set_ms:
+            return False
+        try:
+            entry = await self.find_target(holder, target, domain)
+        except errors.AccountNotAllowedError:  # This client cannot deliver to that account anyway.
+            return False
+        if entry is not None:
+            return holder.targets_set_ms <= entry.predecessor_deleted_ms
+        if look_up is None:
+            return False
+        address = MailAddress.parse(target)
+        address = address._replace(domain=address.domain or domain)
+        was_deleted = any(
+            holder.targets_set_ms <= self._deleted_ms.get(name, 0)
+            for key, _ in self._search_keys(address)
+            for name in self._candidate_names(key)
+        )
+        return was_deleted and await self.find_external(address, look_up) is not None
+
+    async def filter_reused_names(self, targets: Sequence[str]) -> list[str]:
+        """Return the alias targets that may name an account that was deleted and created again.
+
+        The name index provides the result, so the targets are not looked up individually.
+        """
+        await self._index.refresh()
+        return [each for each in targets if self._index.is_reused(each)]
+
+    def _search_keys(self, address: MailAddress) -> Iterator[tuple[str, str]]:
+        if not address.local_part:
+            return
+        user, delimiter, extension = address.local_part.partition(RECIPIENT_DELIMITER)
+        domains = [address.domain]
+        if address.domain and self.is_local(address.domain):
+            domains.append("")
+        for domain in domains:
+            yield MailAddress(address.local_part, domain).to_unquoted(), ""
+            if user and delimiter:
+                yield MailAddress(user, domain).to_unquoted(), extension
+
+    async def _search(
+        self, keys: Sequence[tuple[str, str]], *, accounts_only: bool = False
+    ) -> DirectoryEntry | None:
+        for position, (key, extension) in enumerate(keys):
+            if position == 1:
+                await self._index.refresh(INDEX_MAX_AGE_S)
+            for name in self._candidate_names(key):
+                entry = await self._read(name)
+                if entry is not None and (entry.is_account or not accounts_only):
+                    return entry._replace(extension=extension)
+        if keys and not self._index_refreshed:
+            # The name may have been created a moment ago, and a failed lookup bounces mail.
+            await self._index.refresh()
+            self._index_refreshed = True
+            return await self._search(keys, accounts_only=accounts_only)
+        if keys and not self._index.is_loaded:
+            raise errors.UnavailableError("the list of accounts and aliases is not loaded yet")
+        return None
+
+    def _candidate_names(self, key: str) -> Iterator[str]:
+        if len(key) > limits.ALIAS_TARGET_MAX_BYTES or has_control_characters(key):
+            return
+        folded = fold(key)
+        assumed = [self._assumed[folded].name] if folded in self._assumed else []
+        for name in (key, key.lower(), folded, *assumed, *self._index.get_spellings(folded)):
+            if 1 <= len(name.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
+                yield name
+
+    async def _read(self, name: str) -> DirectoryEntry | None:
+        if name not in self._entries:
+            self._entries[name] = await self._read_from_store(name)
+        return self._entries[name]
+
+    async def _read_from_store(self, name: str) -> DirectoryEntry | None:
+        try:
+            # A lagging replica does not know a new account, and mail for it would bounce.
+            account = await self._client.get_account(name, consistency=Consistency.LEASE)
+        except errors.AccountNotFoundError as error:
+            self._deleted_ms[name] = int(error.metadata.get("deleted_time_ms", 0))
+            if error.metadata.get("is_alias") == "false":  # Nodes of 0.4.0 do not report this.
+                return None
+            try:
+                alias = await self._client.get_alias(name)
+            except errors.AliasNotFoundError:
+                return None
+            return DirectoryEntry.from_alias(alias)
+        self._accounts[name] = account
+        return DirectoryEntry.from_account(account)

@@ -1,0 +1,474 @@
+"""Resolves mail addresses to accounts, for delivery, logins and Postfix's lookup tables.
+
+Postfix expands an alias through the `aliases` table and then delivers the results over LMTP. An
+alias that contains its own address ("forward and keep a copy") therefore reaches LMTP after it has
+been expanded. To prevent duplicate copies, the work is divided for such an alias: the table returns
+only the address itself and the external targets, and LMTP delivers to all local targets.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from mailraft.accounts.addresses.directory import (
+    AddressDirectory,
+    DirectoryEntry,
+    RecipientLookup,
+    canonicalize,
+)
+from mailraft.accounts.addresses.name_index import NameIndex
+from mailraft.accounts.addresses.syntax import (
+    RECIPIENT_DELIMITER,
+    MailAddress,
+    ascii_domain,
+    fold,
+)
+from mailraft.client import AsyncClient
+from mailraft.common.pacing import Pacer
+from mailraft.v1 import account_pb2
+from mailraft.wire import errors, limits
+
+log = logging.getLogger(__name__)
+
+DEPTH_MAX: Final = 10
+# This limit counts the targets of all nested aliases together.
+TARGETS_MAX: Final = 2 * limits.ALIAS_TARGETS_MAX
+# For Postfix, the members of a longer alias are not looked up one by one to find stale targets.
+DIRECT_CHECK_TARGETS_MAX: Final = 20
+
+
+class DeliveryTarget(NamedTuple):
+    """A delivery destination: an account, and the mailbox that the address extension names.
+
+    For `alice+lists`, the account is `alice` and the mailbox is `lists`.
+    """
+
+    account_id: str
+    mailbox: str = ""
+
+
+class LocalRecipient(NamedTuple):
+    """An account that receives a message, as it was when the recipient address was resolved.
+
+    `original_address` is the address of the RCPT command. `final_address` is the address at which
+    the expansion of aliases reached the account. If only a login back end knows the user, the
+    account does not exist yet and has no incarnation.
+    """
+
+    account: account_pb2.Account
+    original_address: str
+    final_address: str
+
+
+class ExternalTargetError(Exception):
+    """The gateway cannot deliver to an alias by itself, usually because a target is external.
+
+    The MTA has to expand such an alias.
+    """
+
+
+class AliasLoopError(ExternalTargetError):
+    """An alias refers back to itself, is nested too deeply or has too many targets."""
+
+
+class _AliasTarget(NamedTuple):
+    """One target of an alias, with the local account or alias that it matches, if any.
+
+    `is_self` is true if the target is the account that owns the alias address, which is how users
+    keep a copy of forwarded mail.
+    """
+
+    address: MailAddress
+    entry: DirectoryEntry | None
+    is_self: bool = False
+
+
+class AddressResolver:
+    """Resolves mail addresses and login names to accounts, following aliases.
+
+    In the given domains, `user@domain` maps to the account `user`. If no domains are given, this
+    applies to every domain. `look_up` asks the login back ends about addresses that the store does
+    not know. All methods raise MailraftError if the store or a back end does not respond.
+    """
+
+    def __init__(
+        self, mail: AsyncClient, domains: Sequence[str] = (), look_up: RecipientLookup | None = None
+    ) -> None:
+        self._client, self._domains, self._look_up = mail, tuple(domains), look_up
+        self._index = NameIndex(mail)
+
+    async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
+        """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
+        return tuple(await self.resolve(address))
+
+    async def resolve(
+        self, address: str, *, is_expanded: bool = True
+    ) -> Mapping[DeliveryTarget, LocalRecipient]:
+        """Return the LMTP destinations of an address, each with its account.
+
+        The result is empty for an unknown user. Raises ExternalTargetError for an alias that the
+        MTA has to expand. Before the MTA has expanded the address, which `is_expanded` indicates,
+        that includes an alias that forwards the mail and keeps a copy.
+        """
+        expansion, parsed = self._new_expansion(catch_all=True), MailAddress.parse(address)
+        entry = await expansion.find(parsed)
+        if entry is None or await expansion.is_dangling(parsed, entry):
+            self._index.check_available()
+            return {}
+        await expansion.expand(parsed, entry)
+        if expansion.external and not (is_expanded and await expansion.is_retained(parsed, entry)):
+            target = next(iter(expansion.external)).to_unquoted()
+            raise ExternalTargetError(f"{address} has the external target {target!r}")
+        return {
+            destination: LocalRecipient(
+                account, address, _format_address(expansion.with_domain(final, parsed.domain))
+            )
+            for destination, (account, final) in expansion.destinations.items()
+        }
+
+    async def find_login_account(self, name: str, *, query_backends: bool = False) -> str:
+        """Return the id of the one account that a login name identifies, or "" if there is none.
+
+        With `query_backends`, the result can be the account of a user who does not have one yet.
+        """
+        expansion = await self._expand_owners(name, query_backends=query_backends)
+        accounts = {destination.account_id for destination in expansion.destinations}
+        if expansion.own_account:
+            return expansion.own_account
+        return accounts.pop() if len(accounts) == 1 and not expansion.external else ""
+
+    async def find_user_account(self, user_name: str) -> str:
+        """Return the id of the account, existing or not, of a user whom a back end has named."""
+        return (await self._new_directory().find_user(user_name)).name
+
+    def canonicalize(self, name: str) -> str:
+        """Return the form that all spellings of a user name have in common."""
+        return canonicalize(name, self._domains)
+
+    async def find_senders(self, address: str) -> Sequence[str]:
+        """Return the ids of the accounts that may use the address as their envelope sender."""
+        expansion = await self._expand_owners(address, query_backends=True)
+        accounts = {
+            expansion.own_account,
+            *(destination.account_id for destination in expansion.destinations),
+        }
+        return sorted(accounts - {""})
+
+    async def is_known(self, address: str) -> bool:
+        """Return whether the address reaches an account or an alias, so that its mail is
+        accepted.
+        """
+        expansion, parsed = (
+            self._new_expansion(catch_all=True, shallow=True),
+            MailAddress.parse(address),
+        )
+        entry = await expansion.find(parsed)
+        exists = entry is not None and not await expansion.is_dangling(parsed, entry)
+        if not exists:
+            self._index.check_available()
+        return exists
+
+    async def expand_alias(self, address: str) -> Sequence[str]:
+        """Return the quoted addresses that Postfix substitutes for an alias address.
+
+        The result is empty if the address is not an alias. Raises AliasLoopError, and ValueError if
+        a target is not a valid address.
+        """
+        expansion, parsed = (
+            self._new_expansion(catch_all=True, shallow=True),
+            MailAddress.parse(address),
+        )
+        entry = await expansion.find(parsed)
+        if entry is None or not entry.targets or await expansion.is_dangling(parsed, entry):
+            return []
+        if await expansion.is_retained(parsed, entry):
+            await expansion.expand(parsed, entry)
+            results = [parsed, *expansion.external]
+        else:
+            results = [
+                await expansion.qualify(target, parsed.domain) or parsed
+                for target in await expansion.resolve_shallow_targets(parsed, entry)
+            ]
+        return list(dict.fromkeys(each.to_quoted() for each in results))
+
+    async def find_name(self, name: str) -> DirectoryEntry | None:
+        """Return the account or alias with this name, in any letter case or encoding, or None."""
+        return await self._new_directory().find_name(name)
+
+    async def find_unresolved_targets(self, entry: DirectoryEntry) -> Sequence[str]:
+        """Return the targets of a proposed alias that would match no account or alias.
+
+        Raises AliasLoopError if storing the alias would create a loop.
+        """
+        directory, address = self._new_directory(), MailAddress.parse(entry.name)
+        directory.assume(entry)
+        # A catch-all would hide every mistyped target.
+        expansion = _Expansion(directory, self._domains, self._look_up, catch_all=False)
+        await expansion.expand(address, entry)
+        targets = await expansion.resolve_targets(address, entry)
+        return [text for text, each in zip(entry.targets, targets, strict=True) if not each.entry]
+
+    async def _expand_owners(self, name: str, *, query_backends: bool) -> _Expansion:
+        look_up, parsed = self._look_up if query_backends else None, MailAddress.parse(name)
+        expansion = _Expansion(self._new_directory(), self._domains, look_up, catch_all=False)
+        entry = await expansion.find(parsed)
+        if entry is None and look_up is not None and not parsed.domain:
+            entry = await expansion.find(expansion.with_domain(parsed, ""))
+        if entry is None:
+            return expansion
+        try:
+            await expansion.expand(parsed, entry)
+        except AliasLoopError:
+            expansion.destinations.clear()
+        # Users keep their own address when they forward their mail, with or without a copy.
+        try:
+            own = await expansion.directory.find(parsed, accounts_only=True)
+        except errors.AccountNotAllowedError:  # This gateway could not serve such an account.
+            own = None
+        if own and (
+            not expansion.destinations or own.name in {each[0] for each in expansion.destinations}
+        ):
+            expansion.own_account = own.name
+        return expansion
+
+    def _new_directory(self) -> AddressDirectory:
+        return AddressDirectory(self._client, self._index, self._domains)
+
+    def _new_expansion(self, *, catch_all: bool, shallow: bool = False) -> _Expansion:
+        return _Expansion(
+            self._new_directory(),
+            self._domains,
+            self._look_up,
+            catch_all=catch_all,
+            shallow=shallow,
+        )
+
+
+def _format_address(address: MailAddress) -> str:
+    try:
+        return address.to_quoted()
+    except ValueError:  # An account receives mail even if its id is not a valid address.
+        return address.to_unquoted()
+
+
+def _folded_user(address: MailAddress) -> str:
+    return fold(address.local_part.partition(RECIPIENT_DELIMITER)[0])
+
+
+class _Expansion:
+    """The expansion of one address, which follows its aliases and collects the recipients.
+
+    Local recipients are collected in `destinations`, and all others in `external`. With `shallow`,
+    the members of a long alias are not looked up individually.
+    """
+
+    def __init__(
+        self,
+        directory: AddressDirectory,
+        domains: Sequence[str],
+        look_up: RecipientLookup | None,
+        *,
+        catch_all: bool,
+        shallow: bool = False,
+    ) -> None:
+        self.directory, self._domains, self._catch_all = directory, domains, catch_all
+        self.destinations: dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]] = {}
+        self.external: dict[MailAddress, None] = {}
+        self.own_account = ""
+        self._look_up, self._shallow = look_up, shallow
+        self._current_targets: dict[tuple[str, str], tuple[str, ...]] = {}
+        self._expanded: set[DirectoryEntry] = set()
+        self._targets: dict[tuple[MailAddress, str], Sequence[_AliasTarget]] = {}
+        self._target_count = 0
+        self._pacer = Pacer()
+
+    async def find(self, address: MailAddress) -> DirectoryEntry | None:
+        """Return the account or alias that matches the address, or None.
+
+        Targets that were meant for a deleted account are removed from the result.
+        """
+        while True:
+            await self._pacer.checkpoint()
+            entry = await self.directory.find(address)
+            # A catch-all must not take the mail of a user who has no account yet.
+            if entry is None and self._look_up is not None:
+                entry = await self.directory.find_external(address, self._look_up)
+            if entry is None and self._catch_all and address.local_part:
+                entry = await self.directory.find_catch_all(address.domain)
+            if entry is None or not entry.targets:
+                return entry
+            key = entry.name, address.domain
+            if key not in self._current_targets:
+                self._current_targets[key] = await self._drop_stale_targets(entry, address.domain)
+            if entry.is_account or self._current_targets[key]:
+                return entry._replace(targets=self._current_targets[key])
+            # An alias that has only stale targets counts as deleted.
+            self.directory.hide(entry.name)
+
+    async def _drop_stale_targets(self, entry: DirectoryEntry, domain: str) -> tuple[str, ...]:
+        candidate_targets: Sequence[str] = entry.targets
+        if self._shallow and len(candidate_targets) > DIRECT_CHECK_TARGETS_MAX:
+            candidate_targets = await self.directory.filter_reused_names(candidate_targets)
+        domain = self.with_domain(MailAddress("", ""), domain).domain
+        stale = set()
+        for target in candidate_targets:
+            await self._pacer.checkpoint()
+            if await self.directory.is_stale(entry, target, domain, self._look_up):
+                stale.add(target)
+        if stale:
+            log.warning(
+                "%d targets of the alias %r are ignored because their accounts were deleted after "
+                "it was set; see: mailraft alias list",
+                len(stale),
+                entry.name,
+            )
+        return tuple(target for target in entry.targets if target not in stale)
+
+    async def resolve_targets(
+        self, address: MailAddress, entry: DirectoryEntry
+    ) -> Sequence[_AliasTarget]:
+        """Look up the direct targets of the alias or forwarding account that matched the
+        address.
+        """
+        key = address, entry.name
+        if key not in self._targets:
+            self._targets[key] = [await self._resolve(address, entry, t) for t in entry.targets]
+        return self._targets[key]
+
+    async def resolve_shallow_targets(
+        self, address: MailAddress, entry: DirectoryEntry
+    ) -> Sequence[_AliasTarget]:
+        """Return the direct targets of an alias, without looking up other users' full addresses.
+
+        Postfix receives such addresses unchanged, and looks each of them up itself.
+        """
+        targets, user = [], _folded_user(address)
+        for text in entry.targets:
+            await self._pacer.checkpoint()
+            target_address = MailAddress.parse(text)
+            if (
+                target_address.local_part
+                and target_address.domain
+                and _folded_user(target_address) != user
+            ):
+                targets.append(_AliasTarget(target_address.with_extension(entry.extension), None))
+            else:
+                targets.append(await self._resolve(address, entry, text))
+        return targets
+
+    async def expand(
+        self, address: MailAddress, entry: DirectoryEntry, path: tuple[str, ...] = ()
+    ) -> None:
+        """Add the final recipients of an account or alias to this expansion, recursively.
+
+        `path` holds the names of the aliases that led to the entry, so that loops can be detected.
+        """
+        if entry.is_account:
+            destination = DeliveryTarget(entry.name, entry.extension)
+            self.destinations.setdefault(destination, (self.directory.get_account(entry), address))
+        if not entry.targets:
+            return
+        direct_targets = await self.resolve_targets(address, entry)
+        if entry.name in path:
+            # Users who keep a copy may forward to each other.
+            if entry.is_account or any(target.is_self for target in direct_targets):
+                return
+            raise AliasLoopError(f"the alias {entry.name!r} refers back to itself")
+        # The result of a catch-all can depend on the address.
+        if entry in self._expanded and not entry.name.startswith("@"):
+            return
+        self._expanded.add(entry)
+        self._target_count += len(direct_targets)
+        if len(path) >= DEPTH_MAX or self._target_count > TARGETS_MAX:
+            raise AliasLoopError(
+                f"aliases are nested more than {DEPTH_MAX} deep or have more than {TARGETS_MAX}"
+                f" targets at {entry.name!r}"
+            )
+        for target in direct_targets:
+            if target.entry is None:
+                self.external[self.with_domain(target.address, address.domain)] = None
+            else:
+                await self.expand(target.address, target.entry, (*path, entry.name))
+
+    async def is_dangling(self, address: MailAddress, entry: DirectoryEntry) -> bool:
+        """Return whether none of the targets of an alias exist, so that its mail would only
+        bounce.
+        """
+        if entry.is_account:
+            return False
+        for text in entry.targets:
+            target_address = MailAddress.parse(text)
+            # Another Postfix table may know a complete address, even in a local domain.
+            if target_address.domain and (
+                target_address.local_part or not self.directory.is_local(target_address.domain)
+            ):
+                return False
+            if (await self._resolve(address, entry, text)).entry is not None:
+                return False
+        return True
+
+    async def is_retained(self, address: MailAddress, entry: DirectoryEntry) -> bool:
+        """Return whether an alias address remains a recipient after Postfix has expanded the
+        alias.
+        """
+        if entry.is_account:
+            return True
+        for target in await self.resolve_shallow_targets(address, entry):
+            if target.is_self or await self.qualify(target, address.domain) is None:
+                return True
+        return False
+
+    async def qualify(self, target: _AliasTarget, domain: str) -> MailAddress | None:
+        """Return a fully qualified address that reaches an alias target, or None if there is none.
+
+        `carol@example.net` may be a different account from `carol`, so each local domain is tried.
+        """
+        if target.address.domain or target.entry is None or not (domain or self._domains):
+            return self.with_domain(target.address, domain)
+        redirected = None
+        domains = [domain] if domain and self.directory.is_local(domain) else []
+        for each in (*domains, *self._domains):
+            candidate = target.address._replace(domain=ascii_domain(each))
+            entry = await self.find(candidate)
+            if entry is None or entry.name == target.entry.name:
+                return candidate
+            if not entry.is_account:
+                if any(other.is_self for other in await self.resolve_targets(candidate, entry)):
+                    return candidate
+                redirected = redirected or candidate
+        # The user has redirected all mail, which also applies to mail that comes through an alias.
+        return redirected
+
+    async def _resolve(
+        self, address: MailAddress, alias: DirectoryEntry, text: str
+    ) -> _AliasTarget:
+        target = MailAddress.parse(text)
+        if not target.local_part:  # In virtual(5), `@domain` is the same user in that domain.
+            target = MailAddress(address.local_part, target.domain)
+        else:
+            target = target.with_extension(alias.extension)
+        try:
+            entry = await self.find(target)
+        except errors.AccountNotAllowedError:
+            # A certificate that is limited to some accounts may not look up external addresses.
+            if not target.domain or self.directory.is_local(target.domain):
+                raise
+            entry = None
+        if entry is None and not target.domain:
+            qualified = self.with_domain(target, address.domain)
+            if entry := await self.find(qualified):
+                target = qualified
+        if entry is not None and entry.name == alias.name:
+            entry = await self.directory.find(target, accounts_only=True) or entry
+        is_self = entry is not None and self.directory.is_own_account(address, entry)
+        return _AliasTarget(target, entry, is_self)
+
+    def with_domain(self, address: MailAddress, domain: str) -> MailAddress:
+        """Return the address, completed with `domain` or a local domain if it has none."""
+        if address.domain:
+            return address
+        if self._domains and not self.directory.is_local(domain):
+            domain = self._domains[0]
+        return address._replace(domain=ascii_domain(domain))

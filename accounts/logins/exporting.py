@@ -1,0 +1,70 @@
+"""Converts the accounts of a cluster into a Dovecot passwd-file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from mailraft.accounts.export_report import ExportedTable, ExportRemark
+from mailraft.client import AsyncClient
+from mailraft.common.concurrency import run_concurrently
+from mailraft.common.progress import ProgressBar
+from mailraft.passwords import hashes as passwords
+from mailraft.v1 import account_pb2
+from mailraft.wire import errors
+
+CONCURRENT_READS: Final = 16
+# This is Dovecot's default for auth_username_chars, after auth_username_format has been applied.
+_DEFAULT_USER_NAME = re.compile(r"[a-z0-9.\-_@]+")
+_WRITABLE_USER_NAME = re.compile(r"[^\s:|#][^\s:|]*")
+
+
+async def export_accounts(
+    client: AsyncClient, accounts: Sequence[account_pb2.Account], bar: ProgressBar
+) -> ExportedTable:
+    """Return a passwd-file with one line per account. The client needs an operator certificate."""
+    table = ExportedTable()
+
+    async def export(account: account_pb2.Account) -> None:
+        name = account.account_id
+        try:
+            hashes = await client.for_incarnation(name, account.incarnation).export_passwords(name)
+            _add_account(table, account, hashes)
+        except errors.AccountNotFoundError:
+            table.notices.append(ExportRemark(name, "the account was deleted during the export"))
+        bar.advance(1)
+
+    await run_concurrently((partial(export, each) for each in accounts), CONCURRENT_READS)
+    for each in (table.lines, table.omitted, table.notices):
+        each.sort()
+    return table
+
+
+def _add_account(
+    table: ExportedTable, account: account_pb2.Account, hashes: Mapping[str, str]
+) -> None:
+    name = account.account_id
+    if not (_WRITABLE_USER_NAME.fullmatch(name) and name.isprintable()):
+        why = "a passwd-file cannot hold a name with white space, a colon, a | or a leading #"
+        table.omitted.append(ExportRemark(name, why))
+        return
+    if not _DEFAULT_USER_NAME.fullmatch(name):
+        why = "Dovecot needs other values of auth_username_format or auth_username_chars"
+        table.notices.append(ExportRemark(name, f"{why} to accept this name"))
+    if devices := sorted(filter(None, hashes)):
+        why = "a passwd-file holds one password per user, so these are left out"
+        table.notices.append(ExportRemark(name, f"{why}: {', '.join(devices)}"))
+    password = ""
+    try:
+        if "" in hashes:
+            password = passwords.to_dovecot(hashes[""], name)
+        else:
+            table.notices.append(ExportRemark(name, "the account has no primary password"))
+    except ValueError as error:
+        table.omitted.append(ExportRemark(name, f"the password is left out: {error}"))
+    # A limit of 0 is written too, because Dovecot would otherwise apply its default quota.
+    quota = account.quota
+    extra = f"userdb_quota_rule=*:bytes={quota.max_bytes}:messages={quota.max_messages}"
+    table.lines.append(f"{name}:{password}::::::{extra}{' nologin' if account.disabled else ''}")

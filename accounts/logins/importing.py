@@ -1,0 +1,171 @@
+"""Applies the entries of a passwd-file to accounts.
+
+All checks for a line run before its first write, so a dry run reports what a real run would do, and
+a rejected line changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from mailraft.accounts.logins.passwd_file import PasswdEntry
+from mailraft.client import AsyncClient, Consistency
+from mailraft.passwords import hashes as passwords
+from mailraft.wire import errors, feature_levels, limits
+
+# These errors concern one line. Any other, such as an unreachable cluster, ends the import.
+_LINE_ERRORS = (
+    ValueError,
+    errors.NotFoundError,
+    errors.InvalidArgumentError,
+    errors.AccountExistsError,
+    errors.AccountNotAllowedError,
+    errors.LimitReachedError,
+    errors.FeatureNotEnabledError,
+)
+
+
+class LineRemark(NamedTuple):
+    """A rejection or notice about one line of the passwd-file."""
+
+    line: int
+    account: str
+    why: str
+
+
+@dataclass(slots=True)
+class AccountImportReport:
+    """The result of importing a passwd-file."""
+
+    passwords: int = 0
+    created: list[str] = field(default_factory=list)
+    refused: list[LineRemark] = field(default_factory=list)
+    # Lines that were handled as Dovecot handles them, but in a way that may surprise the operator.
+    notices: list[LineRemark] = field(default_factory=list)
+
+
+class AccountImport:
+    """One run of `mailraft account import`."""
+
+    def __init__(self, client: AsyncClient, *, create: bool, dry_run: bool) -> None:
+        self._client, self._create, self._dry_run = client, create, dry_run
+        self._report = AccountImportReport()
+        self._level = feature_levels.FIRST
+
+    async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
+        """Import all entries. Raises MailraftError if the cluster fails."""
+        self._level = (await self._client.capabilities()).feature_level
+        first_lines: dict[str, int] = {}
+        # Dovecot looks up users in lower case, so a lower-case line takes precedence over other
+        # spellings.
+        for entry in sorted(entries, key=lambda each: each.user != each.user.lower()):
+            try:
+                if not entry.user:
+                    raise ValueError(entry.error)
+                account = await self._choose_account(entry.user)
+                # A rejected first line also hides later ones, which could otherwise unlock the
+                # user.
+                first = first_lines.setdefault(account, entry.line)
+                if first == entry.line:
+                    await self._import(entry, account)
+                else:
+                    self._add_notice(entry, f"ignored, because line {first} has the same user")
+            except _LINE_ERRORS as error:
+                self._report.refused.append(LineRemark(entry.line, entry.user, str(error)))
+        self._report.refused.sort()
+        self._report.notices.sort()
+        return self._report
+
+    async def _choose_account(self, user: str) -> str:
+        """Return the account with exactly this name if it exists, or else the lower-case name."""
+        return user if user == user.lower() or await self._exists(user) else user.lower()
+
+    async def _import(self, entry: PasswdEntry, account: str) -> None:
+        if entry.error:
+            raise ValueError(entry.error)
+        stored = ""
+        if not entry.locked:
+            stored = self._convert_password(entry)
+        elif self._disables(entry) and entry.password:
+            with suppress(ValueError):  # The lock matters more than a hash that cannot be used.
+                stored = self._convert_password(entry)
+        exists = await self._exists(account)
+        if exists:
+            await self._check_existing(entry, account)
+        else:
+            await self._check_new(account)
+        if not self._dry_run:
+            await self._write(entry, account, stored, exists=exists)
+        self._report.passwords += bool(stored)
+        if not exists:
+            self._report.created.append(account)
+        if self._disables(entry):
+            suffix = "" if stored else " without a password"
+            self._add_notice(entry, f"imported as disabled{suffix}, because {entry.locked}")
+        elif entry.locked:
+            self._add_notice(entry, f"imported without a password, because {entry.locked}")
+        if account != entry.user:
+            self._add_notice(entry, f"imported in lower case as {account}")
+
+    def _disables(self, entry: PasswdEntry) -> bool:
+        return entry.disabled and self._level >= feature_levels.SESSIONS
+
+    def _convert_password(self, entry: PasswdEntry) -> str:
+        stored = passwords.from_dovecot(entry.password, entry.user)
+        if len(stored.encode()) > limits.PASSWORD_HASH_MAX_BYTES:
+            raise ValueError(f"the hash is longer than {limits.PASSWORD_HASH_MAX_BYTES} bytes")
+        if (needed := passwords.required_level(stored)) > self._level:
+            raise ValueError(
+                f"this password scheme needs feature level {needed}, and the cluster is at "
+                f"{self._level}: run `mailraft upgrade finalize` first"
+            )
+        return stored
+
+    async def _check_existing(self, entry: PasswdEntry, account: str) -> None:
+        existing = await self._client.list_passwords(account, consistency=Consistency.LINEARIZABLE)
+        if entry.locked and existing and not self._disables(entry):
+            raise ValueError(
+                f"{entry.locked}, but the account has a password in this cluster: "
+                "remove it with `mailraft account password --delete`"
+            )
+        if len(existing) >= limits.PASSWORDS_PER_ACCOUNT_MAX and all(
+            each.name for each in existing
+        ):
+            raise ValueError(f"the account already has {len(existing)} passwords")
+
+    async def _check_new(self, account: str) -> None:
+        if not self._create:
+            raise ValueError("the account does not exist: use --create")
+        try:
+            await self._client.get_alias(account)
+        except errors.AliasNotFoundError:
+            return
+        raise ValueError("an alias of that name exists")
+
+    async def _write(self, entry: PasswdEntry, account: str, stored: str, *, exists: bool) -> None:
+        if not exists:
+            await self._client.create_account(
+                account, max_bytes=entry.max_bytes, max_messages=entry.max_messages
+            )
+        elif (entry.max_bytes, entry.max_messages) != (None, None):
+            await self._client.update_account(
+                account, max_bytes=entry.max_bytes, max_messages=entry.max_messages
+            )
+        # This comes first, so that the password of a locked user never works.
+        if self._disables(entry):
+            await self._client.disable_account(account)
+        if stored:
+            await self._client.set_password(account, stored)
+
+    async def _exists(self, account: str) -> bool:
+        try:
+            await self._client.get_account(account, consistency=Consistency.LINEARIZABLE)
+        except errors.AccountNotFoundError:
+            return False
+        return True
+
+    def _add_notice(self, entry: PasswdEntry, text: str) -> None:
+        self._report.notices.append(LineRemark(entry.line, entry.user, text))

@@ -1,0 +1,1 @@
+"""The stored entries of the work queue, which the gateways process."""

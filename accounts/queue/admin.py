@@ -1,0 +1,92 @@
+"""Lists, flushes and deletes queue entries, for `mailraft queue`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from mailraft.accounts.queue.entries import PREFIX, Entry, EntryRef, is_claimed, list_shards, now_ms
+from mailraft.client import AsyncClient, Consistency, DeleteDocument, UpdateDocument, errors
+from mailraft.v1 import document_pb2
+
+_END_OF_TIME_MS: Final = 253_402_300_799_000  # This is the end of the year 9999.
+
+
+@dataclass(frozen=True, slots=True)
+class ListedEntry:
+    """An entry as it was listed. `entry` is None if its document is malformed."""
+
+    ref: EntryRef
+    entry: Entry | None
+    etag: str
+    due_ms: int
+    is_active: bool
+
+    @classmethod
+    def from_due_document(cls, due: document_pb2.DueDocument) -> ListedEntry:
+        """Parse one result of a listing that includes the content."""
+        document, entry = due.document, None
+        with suppress(ValueError):
+            entry = Entry.decode(document.content)
+        ref = EntryRef.from_due_document(due)
+        return cls(ref, entry, document.etag, document.due_time_ms, is_claimed(document, now_ms()))
+
+
+async def list_entries(
+    client: AsyncClient, kinds: Sequence[str], account_id: str = ""
+) -> AsyncGenerator[ListedEntry, None]:
+    """Yield the entries of some kinds, shard by shard in the order of their next attempts.
+
+    An entry whose due time changes during the listing can be yielded twice or be omitted.
+    """
+    if account_id:
+        await client.get_account(account_id)  # A mistyped name must not look like an empty queue.
+        shards = [(await client.locate(account_id)).shard.id]
+    else:
+        shards = await list_shards(client)
+    for shard in shards:
+        async for due in client.list_due_documents(
+            shard,
+            [PREFIX + kind for kind in kinds],
+            due_by_time_ms=_END_OF_TIME_MS,
+            with_content=True,
+            consistency=Consistency.LINEARIZABLE,
+        ):
+            if account_id in ("", due.account_id):
+                yield ListedEntry.from_due_document(due)
+
+
+async def flush_entry(client: AsyncClient, listed: ListedEntry) -> bool:
+    """Make an entry due now. Return False if a gateway is processing it or has changed it."""
+    if listed.is_active:
+        return False  # Ending its claim would make a second gateway process it.
+    if listed.due_ms <= now_ms():
+        return True
+    change = UpdateDocument(listed.ref.name, due_time_ms=now_ms(), if_etag=listed.etag)
+    return await _write_unless_changed(client, listed.ref, [change])
+
+
+async def delete_entry(client: AsyncClient, listed: ListedEntry) -> bool:
+    """Delete an entry. Return False if a gateway is processing it or has changed it."""
+    if listed.is_active:
+        return False
+    ref = listed.ref
+    # The chunks are listed, because a malformed entry does not say how many it has.
+    chunks = client.list_documents(
+        ref.account_id, f"{ref.name}/", consistency=Consistency.LINEARIZABLE
+    )
+    changes = [DeleteDocument(chunk.name) async for chunk in chunks]
+    changes.append(DeleteDocument(ref.name, if_etag=listed.etag))
+    return await _write_unless_changed(client, ref, changes)
+
+
+async def _write_unless_changed(
+    client: AsyncClient, ref: EntryRef, changes: Sequence[UpdateDocument | DeleteDocument]
+) -> bool:
+    try:
+        await client.write_documents(ref.account_id, changes)
+    except (errors.EtagMismatchError, errors.AccountNotFoundError):
+        return False
+    return True

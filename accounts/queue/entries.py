@@ -1,0 +1,130 @@
+"""The names and the stored form of queue entries.
+
+An entry is the JSON document `queue/KIND/ID`, whose due time is that of its next attempt. Its
+payload is in the documents `queue/KIND/ID/0`, `queue/KIND/ID/1` and so on, so that a claim does not
+rewrite it. An entry contains no account name and no etag, and is therefore valid in a renamed
+account.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from typing import Final, NamedTuple
+
+from mailraft.client import AsyncClient, DeleteDocument, PutDocument
+from mailraft.v1 import document_pb2
+from mailraft.wire import limits
+
+PREFIX: Final = "queue/"
+CHUNK_BYTES: Final = limits.DOCUMENT_MAX_BYTES
+
+
+def now_ms() -> int:
+    """Return the current time in the unit of due times."""
+    return time.time_ns() // 1_000_000
+
+
+def generate_id() -> str:
+    """Return a random identifier for an entry or a claim."""
+    return secrets.token_hex(8)
+
+
+class EntryRef(NamedTuple):
+    """The location of an entry."""
+
+    account_id: str
+    incarnation: str
+    kind: str
+    entry_id: str
+
+    @classmethod
+    def from_due_document(cls, due: document_pb2.DueDocument) -> EntryRef:
+        """Return the location of an entry that a listing of due documents has found."""
+        kind, _, entry_id = due.document.name.removeprefix(PREFIX).partition("/")
+        return cls(due.account_id, due.incarnation, kind, entry_id)
+
+    @property
+    def name(self) -> str:
+        """The name of the document that holds the entry."""
+        return f"{PREFIX}{self.kind}/{self.entry_id}"
+
+    def get_chunk_name(self, index: int) -> str:
+        """Return the name of the document that holds one chunk of the payload."""
+        return f"{self.name}/{index}"
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """The content of an entry document.
+
+    `attributes` belong to the handler. `nonce` distinguishes entries that had the same name at
+    different times. `claim` identifies the attempt in progress, and is empty between attempts.
+    """
+
+    created_ms: int
+    nonce: str
+    attributes: dict[str, str] = field(default_factory=dict)
+    size_bytes: int = 0
+    chunks: int = 0
+    attempts: int = 0
+    claim: str = ""
+    last_error: str = ""
+
+    def encode(self) -> bytes:
+        """Return the content of the entry's document."""
+        return json.dumps(asdict(self), separators=(",", ":")).encode()
+
+    @classmethod
+    def decode(cls, content: bytes) -> Entry:
+        """Parse an entry, and ignore unknown members. Raises ValueError if it is malformed."""
+        try:
+            members = json.loads(content)
+        except RecursionError:
+            raise ValueError("the entry is nested too deeply") from None
+        template = cls(0, "")
+        for each in fields(cls):
+            expected = type(getattr(template, each.name))
+            if not isinstance(members, dict) or not isinstance(members.get(each.name), expected):
+                raise ValueError(f"the entry has no valid member {each.name!r}")  # noqa: TRY004
+        entry = cls(**{each.name: members[each.name] for each in fields(cls)})
+        if not 0 <= entry.chunks < limits.DOCUMENTS_PER_CALL_MAX:
+            raise ValueError(f"the entry has {entry.chunks} chunks")
+        return entry
+
+
+def is_claimed(document: document_pb2.Document, time_ms: int) -> bool:
+    """Return whether a document, read with its content, is an entry that is being processed."""
+    if not document.name.startswith(PREFIX) or document.due_time_ms <= time_ms:
+        return False
+    try:
+        return bool(Entry.decode(document.content).claim)
+    except ValueError:
+        return False
+
+
+def build_removal(ref: EntryRef, chunks: int, etag: str) -> list[DeleteDocument]:
+    """Return the changes that delete an entry and its payload, if the entry still has `etag`."""
+    payload = (DeleteDocument(ref.get_chunk_name(index)) for index in range(chunks))
+    return [DeleteDocument(ref.name, if_etag=etag), *payload]
+
+
+def build_entry(
+    ref: EntryRef, attributes: Mapping[str, str], size_bytes: int = 0, *, delay_s: float = 0.0
+) -> PutDocument:
+    """Return the change that creates an entry, without the changes for its payload.
+
+    If the change replaces an entry that is being processed, the new entry is processed as well.
+    """
+    time_ms = now_ms()
+    chunks = -(-size_bytes // CHUNK_BYTES)
+    entry = Entry(time_ms, generate_id(), dict(attributes), size_bytes, chunks)
+    return PutDocument(ref.name, entry.encode(), due_time_ms=time_ms + round(delay_s * 1000))
+
+
+async def list_shards(client: AsyncClient) -> list[int]:
+    """Return the numbers of the shards that store accounts."""
+    return [shard.id for shard in (await client.cluster_map()).shards]

@@ -1,0 +1,1 @@
+"""An account's Sieve scripts, and what they remember between deliveries."""

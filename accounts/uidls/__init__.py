@@ -1,0 +1,1 @@
+"""The POP3 UIDLs of an account's messages."""

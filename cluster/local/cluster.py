@@ -1,0 +1,688 @@
+"""Runs a cluster on this machine, with the files of all its processes in one directory.
+
+    DIR/map.json            the cluster map as of the last start or the last added node
+    DIR/certs/              the CA and the certificates, unless the cluster is insecure
+    DIR/n1/, n2/, ...       node.toml and data/; a node without data/ is not started
+    DIR/router/router.toml, DIR/gateway/gateway.toml
+    DIR/cold.toml, cold.key the bucket and the key for cold storage, if it is used
+    DIR/logs/*.log          one log per process
+    DIR/run.json            process IDs and addresses; exists only while running
+    DIR/lock                held while running, so that only one cluster uses DIR
+
+The processes are the same `mailraft node`, `router` and `gateway` that run in production.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from mailraft.client import AsyncClient
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.control.topology.maps import FILE_NAME
+from mailraft.cluster.errors import (
+    ClusterError,
+    FolderInUseError,
+    MapFileError,
+    NotReadyError,
+    SettingsError,
+)
+from mailraft.cluster.local import cold_storage, ports, runfile
+from mailraft.cluster.local.child import ChildProcess
+from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
+from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.process import settings
+from mailraft.cluster.process.log_level import LogLevel
+from mailraft.common import private_files
+from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
+from mailraft.v1 import cluster_pb2
+from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
+
+DEFAULT_NODES = 3
+DEFAULT_SHARDS = 8
+NODES_MAX = 32
+READY_DEADLINE_S = 60.0
+# The interval between readiness checks.
+READY_POLL_S = 0.05
+# Reconnect quickly to a process that has just started, instead of using a client's normal backoff.
+FAST_RECONNECT = (
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.min_reconnect_backoff_ms", 500),
+    ("grpc.max_reconnect_backoff_ms", 200),
+)
+# The grace period for running calls when a local cluster stops.
+STOP_GRACE_S = 1.0
+# A small reserve, because a developer's machine should accept mail even with little free disk
+# space.
+DISK_RESERVE_BYTES = 256 * 1024 * 1024
+# How long a process may take to exit before it is killed.
+STOP_DEADLINE_S = 10.0
+# How long to wait for the children of a killed parent to exit by themselves.
+ORPHANS_DEADLINE_S = 15.0
+# How long to wait for the meta group to admit a new node.
+GROW_DEADLINE_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class LocalOptions:
+    """The options of a LocalCluster.
+
+    Attributes:
+        nodes: The number of full nodes. None uses the existing cluster's number, or the default.
+        shards: The number of shards. None uses the existing cluster's number, or the default.
+        port: The router's port; the nodes use the following ones. 0 picks free ports. A port that
+            is in use is replaced by a free one.
+        port_needed: Fail if the router's port is in use, instead of replacing it.
+        insecure: Run without TLS.
+        log_level: The log level of all processes.
+        imap_port: The gateway's IMAP port; 0 picks a free one.
+        lmtp_port: The gateway's LMTP port; 0 picks a free one. If both ports are None, no gateway
+            is started.
+        sieve_port: The gateway's ManageSieve port; 0 picks a free one, and None disables it.
+        smtp_relay: The SMTP server to which the gateway submits outgoing mail, if any.
+        pop3_port: The gateway's POP3 port; 0 picks a free one, and None disables it.
+        witnesses: The number of witness nodes, which are numbered after the full nodes. None uses
+            the existing cluster's number, or 0.
+        cold_url: The bucket for cold storage. If empty, that of the previous run is used, if any.
+        cold_key_file: The key file for cold storage. None uses that of the previous run, or
+            creates one.
+    """
+
+    nodes: int | None = None
+    shards: int | None = None
+    port: int = 0
+    port_needed: bool = False
+    insecure: bool = False
+    log_level: LogLevel = LogLevel.INFO
+    imap_port: int | None = None
+    lmtp_port: int | None = None
+    sieve_port: int | None = None
+    smtp_relay: str = ""
+    pop3_port: int | None = None
+    witnesses: int | None = None
+    cold_url: str = ""
+    cold_key_file: Path | None = None
+
+
+class LocalCluster:
+    """Starts, stops, kills and restarts the processes of a cluster on this machine.
+
+        async with LocalCluster(Path(".mailraft")) as cluster:
+            await cluster.wait_ready()
+
+    All processes stop when the block is left, or when this process exits for any reason.
+    """
+
+    def __init__(self, folder: Path, options: LocalOptions = LocalOptions()) -> None:
+        self.folder = folder.absolute()
+        self.options = options
+        self.map = cluster_pb2.ClusterMap()
+        self.router_address = ""
+        self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
+        self.sieve_address = ""  # Empty if the gateway does not serve ManageSieve.
+        self.pop3_address = ""  # Empty if the gateway does not serve POP3.
+        self._lock: int | None = None
+        # The addresses that are not in the cluster map, by process name and setting.
+        self._extra_addresses: dict[tuple[str, str], str] = {}
+        self._nodes: dict[int, ChildProcess] = {}
+        self.cold_settings: dict[str, str] = {}  # Empty if the nodes have no bucket.
+        self._router: ChildProcess | None = None
+        self._gateway: ChildProcess | None = None
+        self._node_pool: NodePool | None = None  # The channels to all processes.
+
+    @property
+    def certs_folder(self) -> Path | None:
+        """The directory that a client passes as `certs`, or None if the cluster runs without
+        TLS.
+        """
+        return None if self.options.insecure else self.folder / "certs"
+
+    @property
+    def logs_folder(self) -> Path:
+        return self.folder / "logs"
+
+    @property
+    def nodes(self) -> list[int]:
+        """The numbers of all nodes that have not been removed from the cluster."""
+        return [node.id for node in self.map.nodes if node.state != _REMOVED]
+
+    @property
+    def witnesses(self) -> list[int]:
+        """The numbers of those `nodes` that are witnesses."""
+        return [node.id for node in self.map.nodes if node.state != _REMOVED and node.witness]
+
+    @property
+    def left_out(self) -> list[int]:
+        """The numbers of the nodes that were not started because their data directory is
+        missing.
+        """
+        return [node for node in self.nodes if node not in self._nodes]
+
+    def credentials(self, name: str = "admin") -> AnyCredentials:
+        """Return the credentials of the certificate `name`, for connecting to any of the
+        processes.
+        """
+        return Insecure() if self.certs_folder is None else Credentials(self.certs_folder, name)
+
+    def client(self, *, deadline_s: float = 10.0) -> AsyncClient:
+        """Create a client that connects directly to the shard leaders."""
+        return AsyncClient(
+            self.router_address,
+            certs=self.certs_folder,
+            insecure=self.certs_folder is None,
+            deadline_s=deadline_s,
+        )
+
+    def address_of(self, node: int) -> str:
+        return next(each.address for each in self.map.nodes if each.id == node)
+
+    def pid_of(self, node: int) -> int:
+        """Return the process ID of a node, or 0 if it was never started."""
+        return self._nodes[node].pid
+
+    def data_folder(self, node: int) -> Path:
+        return self._get_node_directory(node) / "data"
+
+    # ---- the whole cluster --------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self.launch()
+        except BaseException:
+            await self.stop()
+            raise
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.stop()
+
+    async def launch(self) -> None:
+        """Start all processes, without waiting for them to become ready.
+
+        Raises:
+            FolderInUseError: Another cluster is running in the directory.
+            SettingsError, MapFileError, CertificateError: The directory's contents are invalid or
+            do not match the options.
+        """
+        self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._take_lock()
+        await self._wait_for_orphans()
+        private_files.make_directory(self.logs_folder)
+        self.cold_settings = cold_storage.prepare_settings(
+            self.folder, self.options.cold_url, self.options.cold_key_file
+        )
+        router_port = self._prepare_map()
+        self.router_address = f"{ports.LOOPBACK}:{router_port}"
+        if not self.options.insecure:
+            authority.ensure(self.folder / "certs", authority.list_required_names(self.nodes))
+        self._node_pool = self._create_node_pool()
+        for node in filter(self._has_data_directory, self.nodes):
+            self._nodes[node] = self._make_node(node)
+            self._nodes[node].start()
+        self._router = self._make_router()
+        self._router.start()
+        if self.options.imap_port is not None or self.options.lmtp_port is not None:
+            self._gateway = self._make_gateway()
+            self._gateway.start()
+        self._write_run_file()
+
+    async def stop(self) -> None:
+        """Stop the gateway, the router and then the nodes, killing any that do not exit in time."""
+        if self._node_pool is not None:
+            await self._node_pool.close()
+            self._node_pool = None
+        for frontend in (self._gateway, self._router):
+            if frontend is not None:
+                frontend.terminate()
+                await frontend.wait_stopped(STOP_DEADLINE_S)
+        for child in self._nodes.values():
+            child.terminate()
+        await asyncio.gather(
+            *(child.wait_stopped(STOP_DEADLINE_S) for child in self._nodes.values())
+        )
+        if self._lock is not None:
+            runfile.remove(self.folder)
+            os.close(self._lock)
+            self._lock = None
+
+    async def wait_ready(self, deadline_s: float = READY_DEADLINE_S) -> None:
+        """Wait until the router is serving and every shard has a reachable leader.
+
+        Raises NotReadyError if a process exits or the deadline passes.
+        """
+        deadline = time.monotonic() + deadline_s
+        while True:
+            for child in self.children():
+                child.check_running()
+            missing = await self._explain_not_ready()
+            if not missing:
+                return
+            if time.monotonic() > deadline:
+                raise NotReadyError(
+                    f"the cluster is not ready after {deadline_s:.0f} s: {missing}",
+                    f"see the logs in {self.logs_folder}",
+                )
+            await asyncio.sleep(READY_POLL_S)
+
+    def ended(self) -> list[ChildProcess]:
+        """Return the processes that were started and have exited unexpectedly."""
+        return [child for child in self.children() if not child.running]
+
+    # ---- one process --------------------------------------------------------------------------
+
+    def kill(self, node: int) -> None:
+        """Send SIGKILL to a node, simulating a crash, and wait for it to exit."""
+        self._nodes[node].kill()
+
+    def kill_soon(self, node: int) -> None:
+        """Send SIGKILL to a node without waiting. Call `kill` before starting the node again."""
+        self._nodes[node].kill_soon()
+
+    def kill_all_nodes(self) -> None:
+        """Send SIGKILL to all nodes at the same time, and wait for them to exit."""
+        for child in self._nodes.values():
+            child.kill_soon()
+        for child in self._nodes.values():
+            child.kill()
+
+    def start(self, node: int) -> None:
+        """Restart a node with its existing data and address."""
+        self._nodes[node].start()
+        self._write_run_file()
+
+    def start_again(self, child: ChildProcess) -> None:
+        """Restart a child process that the method `ended` reported as exited."""
+        child.start()
+        self._write_run_file()
+
+    async def grow(self, *, zone: str = "", host: str = "", witness: bool = False) -> int:
+        """Add a node to the cluster, start it, and return its number.
+
+        It holds no replicas until a rebalance.
+        """
+        number = max(node.id for node in self.map.nodes) + 1
+        [port] = ports.choose(1, in_use=self._list_used_ports())
+        new_node = _build_node(number, port, witness=witness)
+        new_node.zone, new_node.host = zone, host
+        self._create_node_directory(number)
+        async with AdminClient(self.router_address, self.credentials()) as operator:
+            admitted = (await operator.add_node(new_node)).id
+            async with asyncio.timeout(GROW_DEADLINE_S):
+                while admitted not in self.nodes:
+                    self.map = await operator.map()
+                    await asyncio.sleep(READY_POLL_S)
+        mapfile.save(self.folder / "map.json", self.map)
+        if not self.options.insecure:
+            authority.ensure(self.folder / "certs", authority.list_required_names([admitted]))
+        assert self._node_pool is not None
+        await self._node_pool.close()
+        self._node_pool = self._create_node_pool()
+        self._nodes[admitted] = self._make_node(admitted)
+        self.start(admitted)
+        return admitted
+
+    def terminate(self, node: int) -> None:
+        """Send SIGTERM to a node, as an operator would."""
+        self._nodes[node].terminate()
+
+    async def stopped(self, node: int, deadline_s: float = STOP_DEADLINE_S) -> bool:
+        """Wait for a node to exit. If it has not after `deadline_s`, kill it and return False."""
+        return await self._nodes[node].wait_stopped(deadline_s)
+
+    def forget(self, node: int) -> None:
+        """Stop tracking a node that was killed permanently, so that readiness checks ignore it."""
+        del self._nodes[node]
+        self._write_run_file()
+
+    async def restart_router(self) -> None:
+        """Stop the router gracefully and start it again at the same address."""
+        assert self._router is not None
+        self._router.terminate()
+        await self._router.wait_stopped(STOP_DEADLINE_S)
+        self.start_again(self._router)
+
+    async def leader_of(self, shard: int) -> int | None:
+        """Return the number of the node that leads the shard, or None if no running node knows
+        one.
+        """
+        return (await self.leaders()).get(shard)
+
+    async def leaders(self) -> dict[int, int]:
+        """Return the leader's node number for each shard that has a leader."""
+        return {shard: hint.node_id for shard, hint in (await self.hints()).items()}
+
+    async def hints(self) -> dict[int, cluster_pb2.LeaderHint]:
+        """Return the leader's node, replica and term for each shard that has a leader."""
+        return find_leaders(await self.maps(self._running_nodes()))
+
+    async def maps(self, nodes: Iterable[int]) -> Mapping[int, cluster_pb2.ClusterMap]:
+        """Fetch the cluster map from each of these nodes, omitting those that do not respond."""
+        assert self._node_pool is not None, "the cluster is not started"
+        return await self._node_pool.fetch_maps(nodes)
+
+    # ---- helpers ---------------------------------------------------------------------------------
+
+    def children(self) -> list[ChildProcess]:
+        """Return the processes that should be running, which excludes nodes that exited cleanly."""
+        nodes = [child for child in self._nodes.values() if child.exit_status != 0]
+        return [*nodes, *(each for each in (self._router, self._gateway) if each is not None)]
+
+    def _running_nodes(self) -> list[int]:
+        return [node for node, child in self._nodes.items() if child.running]
+
+    async def _explain_not_ready(self) -> str:
+        """Return the reason why the cluster is not ready, or "" if it is ready."""
+        nodes = self._running_nodes()
+        maps = dict(await self.maps([ROUTER, *nodes]))
+        if maps.pop(ROUTER, None) is None:
+            return "the router does not respond"
+        if self.lmtp_address and not ports.accepts(split_address(self.lmtp_address)[1]):
+            return "the gateway does not respond"  # The gateway opens its LMTP listener last.
+        unreachable = [str(node) for node in nodes if node not in maps]
+        if unreachable:
+            return f"no response from node {', '.join(unreachable)}"
+        led = find_leaders(maps)
+        leaderless = [str(shard.id) for shard in self.map.shards if shard.id not in led]
+        return f"no leader in shard {', '.join(leaderless)}" if leaderless else ""
+
+    def _create_node_pool(self) -> NodePool:
+        return NodePool(self.map, self.credentials(), FAST_RECONNECT, router=self.router_address)
+
+    def _get_node_directory(self, node: int) -> Path:
+        return self.folder / f"n{node}"
+
+    def _create_node_directory(self, node: int) -> None:
+        """Create a node's directory and empty data directory.
+
+        This is done only once, before the node is added to the map.
+        """
+        self._get_node_directory(node).mkdir(mode=0o700, exist_ok=True)
+        self.data_folder(node).mkdir(mode=0o700, exist_ok=True)
+
+    def _has_data_directory(self, node: int) -> bool:
+        """Return whether the node's data directory exists.
+
+        Starting a node without it would create an empty store although its data may exist
+        elsewhere.
+        """
+        return self.data_folder(node).is_dir()
+
+    def _take_lock(self) -> None:
+        lock = os.open(self.folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            os.close(lock)
+            describe_process = runfile.read(self.folder)
+            owner = f" (process {describe_process.pid})" if describe_process is not None else ""
+            raise FolderInUseError(
+                f"a cluster is already running in {self.folder}{owner}",
+                "stop it with Ctrl-C in its terminal, or choose another directory with --dir",
+            ) from None
+        self._lock = lock
+
+    async def _wait_for_orphans(self) -> None:
+        """Wait for the children of a killed parent to exit, because they hold the data and the
+        ports.
+        """
+        previous_run = runfile.read(self.folder)
+        if previous_run is None:
+            return
+        deadline = time.monotonic() + ORPHANS_DEADLINE_S
+        for process in (previous_run.router, *previous_run.nodes):
+            while _is_cluster_process(process.pid, self.folder):
+                if time.monotonic() > deadline:
+                    raise ClusterError(
+                        f"process {process.pid} ({process.name}) from an earlier run is "
+                        "still running",
+                        f"stop it: kill {process.pid}",
+                    )
+                await asyncio.sleep(READY_POLL_S)
+
+    def _prepare_map(self) -> int:
+        """Load or create the cluster map and return the router's port.
+
+        A node whose port is in use is given a new address.
+        """
+        options, path = self.options, self.folder / "map.json"
+        if options.port_needed and not ports.is_free(options.port):
+            raise SettingsError(
+                f"port {options.port} is in use",
+                "choose another port, or omit --port to use a free one",
+            )
+        if path.exists():
+            self.map = self._load_newest_map(path)
+            self._check_shape()
+            if not any(map(self._has_data_directory, self.nodes)):
+                raise ClusterError(
+                    f"{self.folder} has a cluster map but no node data (n1/data, ...)",
+                    "restore the data, or choose another directory with --dir",
+                )
+        else:
+            first = options.port + 1 if options.port else 0
+            witnesses = options.witnesses or 0
+            full_count = options.nodes or DEFAULT_NODES - bool(witnesses)
+            count = full_count + witnesses
+            if not 1 <= count <= NODES_MAX:
+                raise ClusterError(f"a local cluster can have 1 to {NODES_MAX} nodes, not {count}")
+            fixed_ports = list(range(first, first + count)) if first else []
+            fixed_ports = ports.choose(count, preferred=fixed_ports, in_use=[options.port])
+            self.map = mapfile.make(
+                [
+                    _build_node(number, port, witness=number > full_count)
+                    for number, port in enumerate(fixed_ports, 1)
+                ],
+                options.shards or DEFAULT_SHARDS,
+            )
+            for number in self.nodes:
+                self._create_node_directory(number)
+            mapfile.save(path, self.map)
+        members = [node for node in self.map.nodes if node.state != _REMOVED]
+        fixed_ports = [split_address(node.address)[1] for node in members]
+        moved = [
+            node
+            for node, port in zip(members, fixed_ports, strict=True)
+            if self._has_data_directory(node.id) and not ports.is_free(port)
+        ]
+        if moved:
+            fresh = ports.choose(len(moved), in_use=[*fixed_ports, options.port])
+            for node, port in zip(moved, fresh, strict=True):
+                node.address = f"{ports.LOOPBACK}:{port}"
+            mapfile.save(path, self.map)
+        used_ports = [split_address(node.address)[1] for node in members]
+        return ports.choose(1, preferred=[options.port] if options.port else [], in_use=used_ports)[
+            0
+        ]
+
+    def _load_newest_map(self, path: Path) -> cluster_pb2.ClusterMap:
+        """Return the newest of the map file and the nodes' own copies, and update the file with
+        it.
+        """
+        first = mapfile.load(path)
+        copies = [self.data_folder(node.id) / FILE_NAME for node in first.nodes]
+        newest = max((first, *map(_load_map_copy, copies)), key=lambda each: each.epoch)
+        if newest.epoch > first.epoch:
+            # A node's copy omits the level, and the router keeps this map until the next epoch.
+            newest.feature_level = max(newest.feature_level, first.feature_level)
+            mapfile.save(path, newest)
+        return newest
+
+    def _check_shape(self) -> None:
+        requested = (
+            ("nodes", self.options.nodes, len(self.nodes) - len(self.witnesses)),
+            ("witnesses", self.options.witnesses, len(self.witnesses)),
+            ("shards", self.options.shards, len(self.map.shards)),
+        )
+        for option, number, actual in requested:
+            if number is not None and number != actual:
+                raise ClusterError(
+                    f"the cluster in {self.folder} has {actual} {option}, not {number}",
+                    f"omit --{option} to start the existing cluster, or choose another "
+                    "directory with --dir",
+                )
+
+    def metrics_address(self, name: str) -> str:
+        """Return the HOST:PORT of /metrics for the process n1, n2, ..., router or gateway."""
+        return self._get_extra_address(name, "metrics_address")
+
+    def peer_address(self, node: int) -> str:
+        """Return the HOST:PORT on which a node accepts Raft messages from other nodes."""
+        return self._get_extra_address(f"n{node}", "peer_address")
+
+    def _get_extra_address(self, name: str, setting: str) -> str:
+        if (name, setting) not in self._extra_addresses:
+            [port] = ports.choose(1, in_use=self._list_used_ports())
+            self._extra_addresses[name, setting] = f"{ports.LOOPBACK}:{port}"
+        return self._extra_addresses[name, setting]
+
+    def _list_used_ports(self) -> list[int]:
+        used = (self.router_address, *(each.address for each in self.map.nodes))
+        return [split_address(each)[1] for each in (*used, *self._extra_addresses.values())]
+
+    def _build_process_settings(
+        self, name: str, address: str
+    ) -> dict[str, str | int | float | bool | Path]:
+        values: dict[str, str | int | float | bool | Path] = {
+            "listen_address": address,
+            "metrics_address": self.metrics_address(name),
+            "map_file": Path("../map.json"),
+            "audit_file": Path("audit.jsonl"),
+            "log_level": self.options.log_level,
+            "log_format": "json",
+            "stop_grace_s": STOP_GRACE_S,
+        }
+        if self.options.insecure:
+            return {**values, "insecure": True}
+        return {**values, "certs_folder": Path("../certs")}
+
+    def _make_node(self, node: int) -> ChildProcess:
+        directory = self._get_node_directory(node)
+        values = self._build_process_settings(f"n{node}", self.address_of(node))
+        values |= {"data_dir": Path("data"), "disk_reserve_bytes": DISK_RESERVE_BYTES}
+        settings.dump(directory / "node.toml", {"node": node, **values, **self.cold_settings})
+        arguments = ("node", "--config", str(directory / "node.toml"))
+        child = ChildProcess(f"n{node}", arguments, self.logs_folder / f"n{node}.log")
+        # Release 0.4.0 rejects an unknown setting in the file, but ignores it in the environment.
+        child.settings["peer_address"] = self.peer_address(node)
+        return child
+
+    def _make_router(self) -> ChildProcess:
+        directory = self.folder / "router"
+        directory.mkdir(mode=0o700, exist_ok=True)
+        values = self._build_process_settings("router", self.router_address)
+        settings.dump(directory / "router.toml", {**values, "drain_s": 0.0})
+        arguments = ("router", "--config", str(directory / "router.toml"))
+        return ChildProcess("router", arguments, self.logs_folder / "router.log")
+
+    def _make_gateway(self) -> ChildProcess:
+        directory = self.folder / "gateway"
+        directory.mkdir(mode=0o700, exist_ok=True)
+        metrics_address = self.metrics_address("gateway")
+        used_ports = self._list_used_ports()
+
+        def choose_address(requested_port: int | None) -> str:
+            # The port may belong to another server, or to a cluster that is starting as well.
+            preferred = [requested_port] if requested_port and ports.claim(requested_port) else []
+            used_ports.extend(ports.choose(1, preferred=preferred, in_use=used_ports))
+            return f"{ports.LOOPBACK}:{used_ports[-1]}"
+
+        self.imap_address = choose_address(self.options.imap_port)
+        self.lmtp_address = choose_address(self.options.lmtp_port)
+        values: dict[str, str | int | float | bool | Path] = {
+            "server": self.router_address,
+            "name": "localhost",
+            "metrics_address": metrics_address,
+            "audit_file": Path("audit.jsonl"),
+            "imap_address": self.imap_address,
+            "lmtp_address": self.lmtp_address,
+            "smtp_relay": self.options.smtp_relay,
+            "log_addresses": True,
+            "log_level": self.options.log_level,
+            "log_format": "json",
+            "stop_grace_s": 0.0,
+        }
+        if self.options.sieve_port is not None:
+            self.sieve_address = choose_address(self.options.sieve_port)
+            values["managesieve_address"] = self.sieve_address
+        if self.options.pop3_port is not None:
+            self.pop3_address = values["pop3_address"] = choose_address(self.options.pop3_port)
+        if self.options.insecure:
+            values["insecure"] = True
+        else:
+            certs = Path("../certs")
+            names = {"tls_certificate": certs / "router.pem", "tls_key": certs / "router.key"}
+            values |= {"certs_folder": certs, **names}
+        settings.dump(directory / "gateway.toml", values)
+        arguments = ("gateway", "--config", str(directory / "gateway.toml"))
+        return ChildProcess("gateway", arguments, self.logs_folder / "gateway.log")
+
+    def _write_run_file(self) -> None:
+        assert self._router is not None
+
+        def describe_process(
+            child: ChildProcess, node: int, address: str
+        ) -> runfile.RunningProcess:
+            metrics = self.metrics_address(child.name)
+            return runfile.RunningProcess(child.name, node, address, child.pid, metrics)
+
+        router = describe_process(self._router, 0, self.router_address)
+        nodes = (
+            describe_process(child, node, self.address_of(node))
+            for node, child in self._nodes.items()
+        )
+        certs_directory = "" if self.options.insecure else "certs"
+        run = runfile.RunFile(
+            self.map.cluster_id, os.getpid(), certs_directory, router, tuple(nodes)
+        )
+        runfile.write(self.folder, run)
+
+
+_REMOVED = cluster_pb2.NODE_STATE_REMOVED
+
+
+def _build_node(number: int, port: int, *, witness: bool = False) -> cluster_pb2.Node:
+    return cluster_pb2.Node(
+        id=number,
+        name=f"n{number}",
+        address=f"{ports.LOOPBACK}:{port}",
+        state=cluster_pb2.NODE_STATE_ACTIVE,
+        weight_milli=WEIGHT_SHARE_MILLI,
+        witness=witness,
+    )
+
+
+def _load_map_copy(path: Path) -> cluster_pb2.ClusterMap:
+    """Load a node's copy of the map, or return an empty map if the copy is missing or damaged.
+
+    The node reports the damage itself.
+    """
+    try:
+        return mapfile.load(path, sealed=True) if path.exists() else cluster_pb2.ClusterMap()
+    except MapFileError:
+        return cluster_pb2.ClusterMap()
+
+
+def _is_cluster_process(pid: int, directory: Path) -> bool:
+    """Return whether the process is running and belongs to this directory.
+
+    The command line is checked because process IDs are reused.
+    """
+    try:
+        command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return False
+    return any(part.startswith(os.fsencode(directory) + b"/") for part in command)

@@ -1,0 +1,1 @@
+"""Mailboxes and messages as IMAP, POP3 and Sieve all see them: names, flags and content."""

@@ -1,0 +1,84 @@
+"""The special-use mailboxes that an account gets at its first IMAP login."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from mailraft.accounts.retry import write_once
+from mailraft.client import AsyncClient, MailboxRole, MailraftError, errors
+from mailraft.common.pacing import iterate_paced
+from mailraft.gateway.mailboxes import attributes, folders, names
+from mailraft.gateway.mailboxes.imap_errors import NoError
+from mailraft.v1 import mailbox_pb2
+from mailraft.wire import limits
+
+DEFAULT_MAILBOXES = {
+    MailboxRole.SENT: "Sent",
+    MailboxRole.DRAFTS: "Drafts",
+    MailboxRole.TRASH: "Trash",
+    MailboxRole.JUNK: "Junk",
+    MailboxRole.ARCHIVE: "Archive",
+}
+_TIMEOUT_S = 10.0
+log = logging.getLogger(__name__)
+
+
+async def create_default_mailboxes(mail: AsyncClient, account: str) -> None:
+    """Create and subscribe the default mailboxes, unless an earlier login has done so.
+
+    A failure is logged and does not fail the login. The next login completes the work.
+    """
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            await _provision(mail, account)
+    except (MailraftError, NoError, TimeoutError) as error:
+        log.warning("cannot create the default mailboxes of an account: %r", error)
+
+
+def _is_pending(inbox: mailbox_pb2.Mailbox) -> bool:
+    # Without space for the marker, deleted mailboxes would come back at every login.
+    has_space = len(inbox.attributes) < limits.ATTRIBUTES_MAX
+    return has_space and attributes.DEFAULTS_CREATED not in inbox.attributes
+
+
+async def _provision(mail: AsyncClient, account: str) -> None:
+    if not _is_pending(await folders.find(mail, account, folders.INBOX)):
+        return
+    existing = await folders.read(mail, account)
+    if not _is_pending(existing.find(folders.INBOX)):
+        return
+    candidates = await _find_candidates(existing)
+    for role, name in DEFAULT_MAILBOXES.items():
+        # The store keeps names and roles unique, so concurrent logins cannot create duplicates.
+        with suppress(errors.AlreadyExistsError, errors.LimitReachedError):
+            if role in existing.path_by_role:
+                mailbox = existing.by_path[existing.path_by_role[role]]
+                if not mailbox.subscribed:
+                    await write_once(mail.update_mailbox, account, mailbox.id, subscribed=True)
+            elif role in candidates:
+                mailbox = candidates[role]
+                await write_once(
+                    mail.update_mailbox, account, mailbox.id, role=role, subscribed=True
+                )
+            else:
+                await write_once(mail.create_mailbox, account, name, role=role, subscribed=True)
+    # The marker is written last, so that an interrupted attempt is repeated.
+    await attributes.update(mail, account, _set_marker)
+
+
+def _set_marker(values: dict[str, str]) -> None:
+    values[attributes.DEFAULTS_CREATED] = "created"
+
+
+async def _find_candidates(existing: folders.MailboxTree) -> dict[MailboxRole, mailbox_pb2.Mailbox]:
+    """Return, for each role, the fullest mailbox that has a common name for it and no role."""
+    candidates: dict[MailboxRole, mailbox_pb2.Mailbox] = {}
+    async for path, mailbox in iterate_paced(existing.by_path.items()):
+        role = names.infer_role(path)
+        if role and not mailbox.role:
+            best = candidates.setdefault(role, mailbox)
+            if mailbox.total_messages > best.total_messages:
+                candidates[role] = mailbox
+    return candidates

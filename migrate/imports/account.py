@@ -1,0 +1,41 @@
+"""The destination account of an import, together with the import's client, state and report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from mailraft.client import AsyncClient, MessageView
+from mailraft.migrate.imports.report import ImportReport
+from mailraft.migrate.imports.state import ImportState
+from mailraft.v1 import message_pb2
+
+IDS_MAX = 200  # IDs per request. A node serves no other client while it reads them.
+
+
+@dataclass(frozen=True, slots=True)
+class ImportAccount:
+    client: AsyncClient
+    name: str
+    state: ImportState
+    report: ImportReport
+
+    async def get_messages(
+        self, ids: Iterable[str], view: MessageView = MessageView.BASIC
+    ) -> dict[str, message_pb2.Message]:
+        """Return the messages with the given IDs, by ID, omitting those that no longer exist."""
+        unique_ids = list(dict.fromkeys(ids))
+        messages: dict[str, message_pb2.Message] = {}
+        for start in range(0, len(unique_ids), IDS_MAX):
+            batch, token = unique_ids[start : start + IDS_MAX], ""
+            while True:
+                page = await self.client.get_messages(self.name, batch, page_token=token, view=view)
+                messages |= {each.id: each for each in page.messages}
+                if not (token := page.next_page_token):
+                    break
+        return messages
+
+
+def find_uid(memberships: Iterable[message_pb2.Membership], mailbox_id: str) -> int:
+    """Return the UID that a message has in a mailbox, or 0 if it is not in that mailbox."""
+    return next((each.uid for each in memberships if each.mailbox_id == mailbox_id), 0)

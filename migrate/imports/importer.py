@@ -1,0 +1,342 @@
+"""Imports mail from a source into an account, storing each message once across repeated runs.
+
+A later run imports new messages and applies flag changes and moves. On request, it also expunges
+the messages that are no longer in the source.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+from mailraft.client import AsyncClient
+from mailraft.client.calls import INBOX_ID
+from mailraft.common.errors import CorpusError, SettingsError
+from mailraft.common.progress import ProgressBar
+from mailraft.migrate import header, marks
+from mailraft.migrate.imports import leftovers, resuming
+from mailraft.migrate.imports.account import ImportAccount
+from mailraft.migrate.imports.documents import import_documents
+from mailraft.migrate.imports.mailboxes import MailboxMapper, TargetMailbox
+from mailraft.migrate.imports.report import ImportReport
+from mailraft.migrate.imports.state import (
+    ImportRecord,
+    ImportState,
+    UidlOptions,
+    make_legacy_key,
+)
+from mailraft.migrate.imports.uidls import UidlImport
+from mailraft.migrate.imports.writer import Arrival, ImportWriter, RecordChange
+from mailraft.migrate.sources.sieve_scripts import SourceScripts
+from mailraft.migrate.sources.source import (
+    ImportSource,
+    SkippedItem,
+    SourceFolder,
+    SourceItem,
+    SourceMessage,
+    SourceNote,
+)
+
+# This much is buffered before it is written to the account.
+PENDING_MAX, PENDING_MAX_BYTES = 500, 8 * 1024 * 1024
+DEFERRED_MAX = 10_000  # Messages that are deferred to the end because their UIDs are already taken.
+
+ImportStep = Callable[[], Awaitable[object]]
+
+
+class Importer:
+    def __init__(
+        self,
+        client: AsyncClient,
+        account: str,
+        source: ImportSource,
+        state: ImportState,
+        mailbox: str,
+        bar: ProgressBar,
+    ) -> None:
+        """Prepare an import from a source into an account.
+
+        `mailbox` is the ID, the path or "INBOX" of a single mailbox that receives all mail. If it
+        is empty, the folder structure of the source is kept.
+        """
+        self.report = ImportReport()
+        self._account = ImportAccount(client, account, state, self.report)
+        self._source, self._mailbox, self._bar = source, mailbox, bar
+
+    async def run(
+        self,
+        *,
+        expunge: bool = False,
+        keep_uids: bool = False,
+        again: bool = False,
+        scripts: SourceScripts | None = None,
+        document_file: Path | None = None,
+        uidl_options: UidlOptions | None = None,
+    ) -> ImportReport:
+        """Run the import and return its report.
+
+        `expunge` removes the messages that are no longer in the source. `keep_uids` preserves the
+        UIDs of the source. `again` reimports the messages that were expunged from the account.
+        `scripts` and `document_file` are imported before the mail, which may take hours.
+        `uidl_options` replace those of earlier runs, and require that UIDs are preserved.
+        """
+        account, only_mailbox = self._account, None
+        if self._mailbox:
+            only_mailbox = await account.client.find_mailbox(account.name, self._mailbox)
+        await resuming.resume(account, only_mailbox.id if only_mailbox else "", again=again)
+        keep_uids = keep_uids or account.state.keeps_uids()
+        if uidl_options is not None:
+            if not keep_uids:
+                raise SettingsError("POP3 UIDLs are imported only with UIDs", "add --keep-uids")
+            account.state.save_uidl_options(uidl_options)
+        await import_documents(account, scripts, document_file)
+        mailboxes = MailboxMapper(account, only_mailbox, keep_uids)
+        await mailboxes.refresh()
+        uidls = UidlImport(account, keep_uids=keep_uids)
+        reader = _SourceReader(account, self._source, mailboxes, uidls, self._bar)
+        await reader.run()
+        await mailboxes.finish_uids()
+        await uidls.save()
+        await leftovers.remove_missing(
+            account, is_complete=reader.is_complete, expunge=expunge, keep_uids=keep_uids
+        )
+        if reader.is_complete:
+            await mailboxes.remove_obsolete()
+        return self.report
+
+
+@dataclass(slots=True)
+class _PendingWrites:
+    """The messages and changes that have been read but not yet written to the account.
+
+    `keys` holds the source keys of all of them. `moved` holds the previous keys of those that were
+    moved or renamed.
+    """
+
+    keys: set[str] = field(default_factory=set)
+    moved: set[str] = field(default_factory=set)
+    size_bytes: int = 0
+    arrivals: dict[TargetMailbox, list[Arrival]] = field(default_factory=dict)
+    changes: list[RecordChange] = field(default_factory=list)
+
+
+class _SourceReader:
+    """Reads the source of an import and decides what to do with each message.
+
+    `is_complete` stays true as long as everything in the source could be read.
+    """
+
+    def __init__(
+        self,
+        account: ImportAccount,
+        source: ImportSource,
+        mailboxes: MailboxMapper,
+        uidls: UidlImport,
+        bar: ProgressBar,
+    ) -> None:
+        self._state, self._report = account.state, account.report
+        self._source, self._mailboxes, self._bar = source, mailboxes, bar
+        self._writer, self._uidls = ImportWriter(account, mailboxes), uidls
+        self._pending = _PendingWrites()
+        self._interrupted = threading.Event()
+        self._is_first_run = self._state.is_new()
+        self.is_complete = True
+
+    async def run(self) -> None:
+        """Read the source in a thread, and perform the resulting writes on the event loop.
+
+        Reading may block, and the client needs the event loop for its calls.
+        """
+        steps = self._plan_steps()
+        while True:
+            reading = asyncio.ensure_future(asyncio.to_thread(next, steps, None))
+            try:
+                step = await asyncio.shield(reading)
+            except asyncio.CancelledError:  # The state must stay open until the thread ends.
+                self._interrupted.set()
+                await asyncio.gather(reading, return_exceptions=True)
+                raise
+            if step is None:
+                return
+            await step()
+
+    async def _send(self) -> None:
+        pending, self._pending = self._pending, _PendingWrites()
+        await self._writer.apply_changes(pending.changes)
+        for target, arrivals in pending.arrivals.items():
+            await self._writer.add(target, arrivals)
+
+    # ---- The following methods run in the reader thread. -----------------------------------------
+
+    def _iter_source(self) -> Iterator[SourceItem]:
+        for item in self._source:
+            if self._interrupted.is_set():
+                return
+            yield item
+
+    def _mark_seen(self) -> None:
+        """Mark every message that is still in the source as seen, so that moves can be detected."""
+        with self._state.transaction():
+            for item in self._iter_source():
+                if isinstance(item, SourceMessage | SkippedItem):
+                    self._state.mark_seen(item.key)
+
+    def _plan_steps(self) -> Iterator[ImportStep]:
+        """Read the source and yield async actions.
+
+        Each must finish before the next is requested.
+        """
+        if not self._is_first_run:
+            self._mark_seen()
+        deferred: list[tuple[SourceMessage, TargetMailbox]] = []
+        for item in self._iter_source():
+            if isinstance(item, SkippedItem | SourceNote):
+                self._record_in_report(item)
+                continue
+            folder = item if isinstance(item, SourceFolder) else item.folder
+            while (target := self._mailboxes.find_target(folder)) is None:
+                yield partial(self._mailboxes.open, folder)
+            if isinstance(item, SourceFolder):
+                continue
+            if target.id == INBOX_ID:
+                self._uidls.record(item)
+            if self._is_full() or item.key in self._pending.keys:
+                yield self._send
+            if previous := self._state.get(item.key):
+                self._update_imported(item, target, previous)
+            elif (
+                target.keeps_uids
+                and 0 < item.uid < target.uid_next
+                and len(deferred) < DEFERRED_MAX
+            ):
+                deferred.append((item, target))  # Stored now, it would take the next message's UID.
+            else:
+                self._queue_new(item, target)
+        for message, target in deferred:
+            if self._is_full():
+                yield self._send
+            self._queue_new(message, target)
+        yield self._send
+
+    def _is_full(self) -> bool:
+        pending = self._pending
+        return len(pending.keys) >= PENDING_MAX or pending.size_bytes >= PENDING_MAX_BYTES
+
+    def _record_in_report(self, item: SkippedItem | SourceNote) -> None:
+        if isinstance(item, SourceNote):
+            self._report.notes.append(item.text)
+        elif item.lost:
+            self.is_complete = False
+            self._report.skipped.append(f"{item.name}: {item.reason}")
+        else:
+            self._report.record_ignored(item.name, item.reason)
+
+    def _count(self, record: ImportRecord) -> None:
+        self._report.found += 1
+        self._pending.keys.add(record.key)
+        self._bar.advance(record.size_bytes)
+
+    def _update_imported(
+        self, message: SourceMessage, target: TargetMailbox, previous: ImportRecord
+    ) -> None:
+        self._count(previous)
+        self._report.before += 1
+        self._state.mark_seen(previous.key)  # The first pass may have missed it.
+        target.check_uid(message.uid, previous.uid)
+        current = replace(previous, keywords=message.keywords, deleted=message.deleted)
+        if current != previous:
+            self._report.changed += 1
+            self._pending.changes.append((previous, current))
+
+    def _queue_new(self, message: SourceMessage, target: TargetMailbox) -> None:
+        arrival = self._read(message, target)
+        if arrival is None:
+            return
+        self._count(arrival.record)
+        pending = self._pending
+        previous = (
+            None if self._is_first_run else self._find_previous(message, arrival.record, target)
+        )
+        if previous:
+            pending.moved.add(previous.key)  # An old record can match only one message.
+            self._report.before += 1
+            self._report.changed += _get_visible_state(previous) != _get_visible_state(
+                arrival.record
+            )
+        if previous and previous.mailbox_id == target.id:
+            current = replace(arrival.record, message_id=previous.message_id, uid=previous.uid)
+            target.check_uid(message.uid, current.uid)
+            pending.changes.append((previous, current))
+        else:
+            pending.size_bytes += len(arrival.raw)
+            pending.arrivals.setdefault(target, []).append(replace(arrival, previous=previous))
+
+    def _find_previous(
+        self, message: SourceMessage, record: ImportRecord, target: TargetMailbox
+    ) -> ImportRecord | None:
+        """Return the earlier record of a message whose key changed by a rename or move, or None."""
+        earlier = self._state.get(make_legacy_key(message.name))
+        if earlier and earlier.size_bytes == record.size_bytes:
+            return replace(record, key=earlier.key, message_id=earlier.message_id)
+        candidates = [
+            each
+            for each in self._state.find_unseen_copies(record.digest)
+            if each.key not in self._pending.moved
+            # A UID cannot change within a mailbox.
+            and not (
+                target.keeps_uids and each.mailbox_id == target.id and record.uid >= target.uid_next
+            )
+        ]
+        return min(
+            candidates,
+            key=lambda each: (each.received_ms != record.received_ms, each.mailbox_id != target.id),
+            default=None,
+        )
+
+    def _read(self, message: SourceMessage, target: TargetMailbox) -> Arrival | None:
+        """Read the bytes of a source message. Return None if it has disappeared or is skipped."""
+        raw = None
+        try:
+            raw = message.read()
+            if raw is None:
+                self._report.record_ignored(message.name, "moved or deleted during the import")
+                return None
+            check_size(raw, self._state.max_bytes)
+        except CorpusError as error:
+            self._report.found += 1
+            self._report.skipped.append(f"{message.name}: {error.message}")
+            self.is_complete &= raw is not None  # An unreadable message may be one that was moved.
+            return None
+        received_ms = message.received_ms
+        if received_ms is None:
+            received_ms = header.find_received_ms(header.read_fields(raw))
+        record = ImportRecord(
+            message.key,
+            message_id="",
+            mailbox_id=target.id,
+            digest=marks.compute_digest(raw),
+            size_bytes=len(raw),
+            keywords=message.keywords,
+            deleted=message.deleted,
+            original_id=message.original_id,
+            received_ms=received_ms,
+            uid=message.uid,
+        )
+        return Arrival(message.name, raw, record)
+
+
+def _get_visible_state(record: ImportRecord) -> tuple[object, ...]:
+    return record.mailbox_id, record.keywords, record.deleted
+
+
+def check_size(raw: bytes, max_bytes: int) -> bytes:
+    """Return a message unchanged, or raise CorpusError if it is empty or too large to store."""
+    if not raw:
+        raise CorpusError("empty")
+    if len(raw) > max_bytes:
+        raise CorpusError(f"larger than {max_bytes} bytes")
+    return raw

@@ -1,0 +1,1 @@
+"""Verifiers for Dovecot's password schemes. `mailraft.passwords.hashes` selects among them."""

@@ -1,0 +1,39 @@
+"""A Sieve interpreter (RFC 5228), which turns a script and a message into a list of actions.
+
+The package is pure: it performs no I/O, reads no clock and executes no action.
+"""
+
+from mailraft.sieve.actions import Action, MarkDuplicate, Redirect, Reject, Store, Vacation
+from mailraft.sieve.context import Context, Envelope, MailboxInfo
+from mailraft.sieve.errors import LimitExceededError, ScriptError
+from mailraft.sieve.extensions import CAPABILITIES
+from mailraft.sieve.inclusions import check_includes
+from mailraft.sieve.interpreter import Result, compile_script, run
+from mailraft.sieve.limits import DEFAULT_LIMITS, Limits
+from mailraft.sieve.message import Message
+from mailraft.sieve.runtime import Script
+from mailraft.sieve.settings import Settings
+
+__all__ = [
+    "CAPABILITIES",
+    "DEFAULT_LIMITS",
+    "Action",
+    "Context",
+    "Envelope",
+    "LimitExceededError",
+    "Limits",
+    "MailboxInfo",
+    "MarkDuplicate",
+    "Message",
+    "Redirect",
+    "Reject",
+    "Result",
+    "Script",
+    "ScriptError",
+    "Settings",
+    "Store",
+    "Vacation",
+    "check_includes",
+    "compile_script",
+    "run",
+]

@@ -1,0 +1,70 @@
+"""The `body` test (RFC 5173)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from mailraft.sieve.call import Call
+from mailraft.sieve.definitions import Definition, Extension, Kind, Tag
+from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
+from mailraft.sieve.message_body import CONTENT_MAX_BYTES, Part
+from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, Runtime
+
+# A test examines no further part once it has decoded this much.
+TEST_MAX_BYTES: Final = 2 * CONTENT_MAX_BYTES
+
+_TRANSFORM: Final = "body transform"
+_TAGS: Final = (
+    Tag(":raw", group=_TRANSFORM),
+    Tag(":content", Kind.STRING_LIST, group=_TRANSFORM),
+    Tag(":text", group=_TRANSFORM),
+)
+
+
+def _compile_body(call: Call) -> Condition:
+    matcher = Matcher(call, sets_match_variables=False)  # Section 6 forbids setting them.
+    if call.has(":raw"):
+        return matcher.compile_cached_test("body :raw", _load_raw)
+    if not call.has(":content"):
+        return matcher.compile_cached_test("body :text", _load_text)
+    types = call.strings(":content").map(lambda texts: frozenset(map(str.lower, texts)))
+
+    def load_content(runtime: Runtime) -> list[str]:
+        wanted = types.get(runtime)
+
+        def is_wanted(part: Part) -> bool:
+            return not wanted.isdisjoint(("", part.content_type, part.content_type.split("/")[0]))
+
+        return [text for part in _select_parts(runtime, is_wanted) for text in part.get_contents()]
+
+    if types.constant is None:
+        return lambda runtime: matcher.test(runtime, load_content(runtime))
+    return matcher.compile_cached_test(f"body :content {sorted(types.constant)}", load_content)
+
+
+def _load_raw(runtime: Runtime) -> list[str]:
+    text = runtime.message.body.get_raw_text()
+    return [] if text is None else [text]
+
+
+def _load_text(runtime: Runtime) -> list[str]:
+    return [part.get_text() for part in _select_parts(runtime, lambda part: part.is_text)]
+
+
+def _select_parts(runtime: Runtime, is_wanted: Callable[[Part], bool]) -> Iterator[Part]:
+    remaining_bytes = TEST_MAX_BYTES
+    for part in runtime.message.body.get_root().walk():
+        runtime.charge(1)
+        if part.has_body and is_wanted(part):
+            yield part
+            # Charging after the part was decoded lets the CPU limit notice slow decoding at once.
+            runtime.charge(part.content_size_bytes // CHARS_PER_STEP)
+            remaining_bytes -= part.content_size_bytes
+            if remaining_bytes <= 0:
+                return
+
+
+BODY: Final = Extension(
+    "body", tests=(Definition("body", _compile_body, (KEYS,), MATCH_TAGS + _TAGS),)
+)

@@ -1,0 +1,36 @@
+"""The value of an argument, which is known at compile time unless it contains variables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from mailraft.sieve.runtime import Runtime
+
+_T = TypeVar("_T")
+_U = TypeVar("_U")
+
+
+@dataclass(frozen=True, slots=True)
+class Value(Generic[_T]):
+    """An argument. `get` evaluates it, and `constant` is None unless that is unnecessary."""
+
+    get: Callable[[Runtime], _T]
+    constant: _T | None = None
+
+    @staticmethod
+    def of(constant: _U) -> Value[_U]:
+        """Return a value that is the same in every run."""
+        return Value(lambda _runtime: constant, constant)
+
+    def map(self, convert: Callable[[_T], _U]) -> Value[_U]:
+        """Convert or check the value, at compile time if it is constant and otherwise at run time.
+
+        A ScriptError from `convert` is accordingly a compile error or a run-time error.
+        """
+        if self.constant is not None:
+            return Value.of(convert(self.constant))
+        get = self.get
+        return Value(lambda runtime: convert(get(runtime)))

@@ -1,0 +1,109 @@
+"""An import over IMAP survives unusual folder names, unsolicited responses and throttling."""
+
+import contextlib
+
+import pytest
+
+from imap_server import PASSWORD, ScriptedImapServer, ScriptedMailbox, ScriptedMessage
+from mailraft.cluster.errors import UnreachableError
+from mailraft.migrate.sources import imap, imap_throttling
+from mailraft.migrate.sources.source import SkippedItem, SourceMessage
+
+THROTTLED = "BAD Request is throttled. Suggested Backoff Time: 9500 milliseconds"
+
+
+@pytest.fixture
+def delays(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Record the delays between retries instead of sleeping."""
+    recorded: list[float] = []
+    monkeypatch.setattr(imap_throttling, "sleep", recorded.append)
+    return recorded
+
+
+def download(
+    server: ScriptedImapServer,
+) -> tuple[list[tuple[SourceMessage, bytes | None]], list[SkippedItem]]:
+    """Return each message with its content, and everything that was skipped."""
+    with server.run():
+        source = imap.ImapSource("127.0.0.1", server.port, "ann@example.org", PASSWORD, tls=False)
+        with contextlib.closing(source):
+            items = list(source)
+            messages = [(each, each.read()) for each in items if isinstance(each, SourceMessage)]
+    return messages, [each for each in items if isinstance(each, SkippedItem)]
+
+
+@pytest.mark.slow
+def test_unusual_folder_names() -> None:
+    """Every folder keeps its name and its mail, and a malformed LIST response is reported."""
+    names = [  # The name on the wire, on the server and after the import.
+        (b"todo[1", "todo[1", "todo[1"),
+        (b"007", "007", "007"),
+        (b"NIL", "NIL", "NIL"),
+        (rb'"a \"b\" \\c"', 'a "b" \\c', 'a "b" \\c'),
+        (b"{4}\r\na\r\nb", "a\r\nb", "a\r\nb"),
+        (b'"x" ("CHILDINFO" ("SUBSCRIBED"))', "x", "x"),
+        (b"B&APw-ro", "B&APw-ro", "Büro"),
+        ('"Büro"'.encode(), "Büro", "Büro (2)"),
+        (b'"K\xf6ln"', "K\udcf6ln", "Köln"),
+    ]
+    mailboxes = {
+        stored: ScriptedMailbox({1: ScriptedMessage(imported.encode())}, subscribed=False)
+        for _, stored, imported in names
+    }
+    lines = [b'* LIST () "/" ' + wire for wire, _, _ in (*names, names[0])]
+    messages, skipped = download(
+        ScriptedImapServer(mailboxes, raw_list=b"\r\n".join([*lines, b"* LIST odd"]))
+    )
+    assert sorted((each.folder.path, raw) for each, raw in messages) == sorted(
+        ((imported,), imported.encode()) for _, _, imported in names
+    )
+    assert len(skipped) == 1
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        r"* 2 FETCH (FLAGS (\Deleted))",
+        r"* 3 FETCH (UID 9 FLAGS (\Deleted))",
+        "* 2 FETCH (FLAGS ([))",
+    ],
+)
+def test_unsolicited_fetch_responses(response: str) -> None:
+    """The sequence number in an unsolicited FETCH response is never mistaken for a UID."""
+    mailboxes = {
+        "INBOX": ScriptedMailbox({2: ScriptedMessage(b"two"), 5: ScriptedMessage(b"five")})
+    }
+    messages, skipped = download(ScriptedImapServer(mailboxes, unsolicited=response))
+    assert [(each.deleted, raw) for each, raw in messages] == [(False, b"two"), (False, b"five")]
+    assert not skipped
+
+
+@pytest.mark.parametrize("verb", ["AUTHENTICATE", "LIST", "LSUB", "EXAMINE", "SEARCH", "FETCH"])
+def test_a_throttled_command_is_retried(verb: str, delays: list[float]) -> None:
+    """The client waits as long as the server suggests, or else backs off exponentially."""
+    failures = {verb: [THROTTLED, "NO [UNAVAILABLE] busy", "NO [LIMIT] slow down"]}
+    messages, skipped = download(
+        ScriptedImapServer(
+            {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")})}, failures=failures
+        )
+    )
+    assert ([raw for _, raw in messages], skipped) == ([b"two"], [])
+    assert delays == [9.5, 2.0, 4.0]
+
+
+def test_persistent_throttling_ends_the_import(delays: list[float]) -> None:
+    """The import fails with the cause instead of skipping messages or waiting for ever."""
+    server = ScriptedImapServer(
+        {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")})},
+        failures={"FETCH": [THROTTLED] * 100},
+    )
+    with pytest.raises(UnreachableError, match="throttling"):
+        download(server)
+    assert sum(delays) <= imap_throttling.TOTAL_WAIT_MAX_S
+
+
+def test_highest_modseq_is_requested() -> None:
+    """The source reports HIGHESTMODSEQ, so that MODSEQ never decreases for existing clients."""
+    mailboxes = {"INBOX": ScriptedMailbox({2: ScriptedMessage(b"two")}, highest_modseq=2**60)}
+    messages, _ = download(ScriptedImapServer(mailboxes, "IMAP4rev1 AUTH=PLAIN ENABLE CONDSTORE"))
+    assert [each.folder.highest_modseq for each, _ in messages] == [2**60]

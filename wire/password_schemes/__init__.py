@@ -1,1 +1,0 @@
-"""Verifiers for Dovecot's password schemes. `mailraft.wire.passwords` selects among them."""
