@@ -30,7 +30,7 @@ async def list_(session: CommandSession) -> None:
     Example: mailraft domain list
     """
     from mailraft.accounts.aliases.references import list_entries
-    from mailraft.accounts.copy.domains import get_domain
+    from mailraft.accounts.renaming.domains import get_domain
 
     entries = await list_entries(session.client)
     accounts = Counter(get_domain(each.name) for each in entries if each.is_account)
@@ -66,7 +66,7 @@ async def rename(
 
     Example: mailraft domain rename example.org example.com
     """
-    from mailraft.accounts.copy.domains import DomainRename
+    from mailraft.accounts.renaming.domains import DomainRename
 
     plan = await DomainRename.plan(session.client, old, new)
     counts = f"accounts={len(plan.accounts)} aliases={len(plan.aliases)}"

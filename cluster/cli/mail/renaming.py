@@ -42,7 +42,7 @@ async def rename_account(
 
     If the rename fails, this prints what it has left behind.
     """
-    from mailraft.accounts.copy.rename import AccountRename
+    from mailraft.accounts.renaming.account import AccountRename
 
     renaming = AccountRename(session.client, old, new, bar, operator, plan_aliases)
     try:

@@ -19,7 +19,7 @@ from tests.sim.imap_model.model import (
     apply_store,
 )
 
-from mailraft.accounts.copy.rename import AccountRename
+from mailraft.accounts.renaming.account import AccountRename
 from mailraft.client import AsyncClient, Consistency, MailboxRole
 from mailraft.v1 import mailbox_pb2
 from mailraft.v1.common_pb2 import UidSet

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from imap_gateway import run_single_node
-from mailraft.accounts.copy.rename import AccountRename
+from mailraft.accounts.renaming.account import AccountRename
 from mailraft.accounts.uidls.preserving import assign_uidls
 from mailraft.accounts.uidls.saved_uidls import SavedUidl
 from mailraft.client import AsyncClient

@@ -12,10 +12,10 @@ import pytest
 
 from imap_gateway import run_single_node
 from mailraft.accounts.aliases.references import AliasChange
-from mailraft.accounts.copy import rename
 from mailraft.accounts.copy.rename_documents import DocumentCopy
 from mailraft.accounts.lessons import Verdict, build_entry_ref, store_lessons
 from mailraft.accounts.queue.entries import Entry, now_ms
+from mailraft.accounts.renaming import account as rename
 from mailraft.client import (
     AsyncClient,
     Consistency,

@@ -15,8 +15,8 @@ import pytest
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.aliases import table as alias_table
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences
-from mailraft.accounts.copy.rename import AccountRename
 from mailraft.accounts.keywords import KeywordSpellings
+from mailraft.accounts.renaming.account import AccountRename
 from mailraft.client import AsyncClient, Consistency, NewMessage, paths
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore

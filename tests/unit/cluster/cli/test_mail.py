@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from mailraft.accounts.copy.rename import AccountRename
+from mailraft.accounts.renaming.account import AccountRename
 from mailraft.client import Client, NewMessage
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.mail import change

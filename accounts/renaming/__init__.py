@@ -1,0 +1,1 @@
+"""Renames accounts and domains while mail keeps arriving."""
