@@ -30,12 +30,13 @@ export IMAPTEST ?=
 list_targets = while IFS= read -r line; do case $$line in [a-z]*:*"\#\# "*) \
 	printf '  %-17s %s\n' "$${line%%:*}" "$${line\#\#*\#\# }";; esac; done < $(1)
 
-include tests/suites.mk
+include tests/suites.mk tests/levels.mk
 
 .PHONY: help
 help: ## list these targets
 	@echo "usage: make TARGET"
 	@$(call list_targets,Makefile)
+	@$(call list_targets,tests/levels.mk)
 
 .PHONY: venv
 venv: $(VENV) ## install the locked dependencies and mailraft into .venv
@@ -68,11 +69,6 @@ demo: $(VENV) ## start a cluster, deliver mail and kill a node (CORPUS=directory
 .PHONY: test
 test: $(VENV) ## run the fast tests (about 5 minutes on two cores; needs no root)
 	@$(call run_tests,not slow)
-
-.PHONY: test-all
-test-all: $(VENV) ## run all tests, including fault injection and upgrades (about 2 hours)
-	@failed=; for suite in test $(ALL_SUITES); do $(MAKE) $$suite || failed="$$failed $$suite"; done; \
-	[ -z "$$failed" ] || { echo "failed:$$failed" >&2; exit 1; }
 
 .PHONY: suites
 suites: ## list the test suites and randomized tests that can be run separately

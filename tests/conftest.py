@@ -1,6 +1,7 @@
 """Fixtures and hooks that apply to all tests."""
 
 import gc
+import os
 import signal
 
 import pytest
@@ -52,3 +53,25 @@ def pytest_collection_finish() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Fail a skipped test where skips are forbidden, so that CI cannot lose tests unnoticed."""
+    return _fail_if_skipped((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    """Apply the same rule to a module that skips itself while it is imported."""
+    return _fail_if_skipped((yield))
+
+
+def _fail_if_skipped(report):
+    is_skipped = report.skipped and not hasattr(report, "wasxfail")
+    if is_skipped and os.environ.get("MAILRAFT_TESTS_FORBID_SKIPS"):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        # No installation can make such a test run.
+        if not reason.startswith("not applicable: "):
+            report.outcome, report.longrepr = "failed", f"this test must not be skipped: {reason}"
+    return report

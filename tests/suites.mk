@@ -1,4 +1,5 @@
 # The test suites. The Makefile includes this file, and `make suites` lists its targets.
+# Each suite belongs to one level of levels.mk.
 
 WORKERS ?= 2
 SEEDS ?= 150
@@ -9,11 +10,6 @@ MINUTES ?= 60
 SEARCHES ?= 5000
 SCRIPTS ?= 2000
 MAILS ?= 5000
-
-# What `make test-all` runs after `make test`. A test is skipped, with the reason, if it needs root
-# or a program that is not installed.
-ALL_SUITES := test-slow cluster faults witness-faults cold-storage quorum backup runbooks alerts doctor setup \
-	upgrade interop logins mail-clients hosts migration rspamd
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
@@ -159,6 +155,10 @@ disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, 
 .PHONY: readers
 readers: $(VENV) ## check random API calls against a model while processes are killed (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.readers.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: account-model
+account-model: $(VENV) ## check renames and restores against a model, with deliveries and kills (MINUTES, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.account_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: sieve-faults
 sieve-faults: $(VENV) ## filter, redirect and answer mail behind Postfix while processes are killed (root; MAILS, SEED)

@@ -61,7 +61,7 @@ def test_no_stored_type_has_a_map() -> None:
 def test_released_samples_are_unchanged(release: Release) -> None:
     """The sample directory of a release is identical to that in the release commit."""
     if release.commit is None:
-        pytest.skip("the commit of this release is not recorded in the changelog yet")
+        pytest.skip("not applicable: the changelog does not record the commit of this release yet")
     directory = f"tests/golden/{release.version}"
     command = ("git", "diff", "--name-only", release.commit, "--", directory)
     changed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

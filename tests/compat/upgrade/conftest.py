@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from tests.compat.upgrade.release import InstalledRelease, install_last_release
+from tests.compat.upgrade.release import InstalledRelease, install_release
 from tests.system.faults.rows import ROWS, format_table
 
 
@@ -19,7 +19,7 @@ def cache_bytecode(tmp_path_factory: pytest.TempPathFactory) -> None:
 @pytest.fixture(scope="session")
 def before() -> InstalledRelease:
     """Return the release to upgrade from. The first installation takes a few minutes."""
-    return install_last_release()
+    return install_release()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -25,7 +25,7 @@ class InstalledRelease:
     python: Path
 
 
-def install_last_release() -> InstalledRelease:
+def install_release() -> InstalledRelease:
     """Return the last release, installing it first if necessary."""
     release = find_last_release(CHANGELOG.read_text("utf-8"))
     assert release is not None, "CHANGELOG.md records no released commit"

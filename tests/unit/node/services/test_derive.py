@@ -291,7 +291,7 @@ def iter_corpus() -> Iterator[bytes]:
 
 @pytest.mark.skipif(
     not os.environ.get("MAILRAFT_CORPUS"),
-    reason="MAILRAFT_CORPUS is not set to a directory of mail",
+    reason="not applicable: MAILRAFT_CORPUS is not set to a directory of mail",
 )
 def test_real_mail_is_read() -> None:
     """Real mail, including malformed messages, is parsed within the limits and in few calls."""

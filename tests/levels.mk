@@ -1,0 +1,59 @@
+# The three levels of tests. Every suite of suites.mk is in exactly one level, which
+# tests/unit/project/test_levels.py checks.
+
+# CI runs these for each commit.
+COMMIT_SUITES := lint test test-slow smoke interop logins
+
+# These need only packages of Debian, and each runs with its default size.
+NIGHTLY_SUITES := cluster faults witness-faults quorum backup cold-storage runbooks alerts doctor \
+	setup upgrade mail-clients migration rspamd roundtrip \
+	sim disasters account-model readers sieve-faults imap-model imap-dovecot sieve-dovecot \
+	search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants
+
+# These need containers, a large server, or the source code of another project.
+RELEASE_SUITES := hosts imaptest sieve-suite sieve-distributions
+
+# Each slice is a part of a nightly suite that takes about a minute, with fixed seeds. CI runs one
+# of them. A comma separates the suite from its variables.
+SLICES := \
+	sim,SEEDS=12 \
+	sim,SEEDS=12,WITNESS=1 \
+	disasters,SEEDS=12 \
+	disasters,SEEDS=12,BUCKET=1 \
+	fuzz,INPUTS=3000 \
+	fuzz-native,INPUTS=2000 \
+	imap-model,MINUTES=0,SEED=1 \
+	account-model,MINUTES=0,SEED=1
+
+# The hash of the commit chooses the slice, so a failure can be repeated. SLICE_NUMBER overrides it.
+SLICE_NUMBER ?= $(shell echo $$((0x$$(git rev-parse HEAD 2>/dev/null | cut -c1-6)0 / 16 % $(words $(SLICES)) + 1)))
+comma := ,
+
+# Run every suite even if one fails, and then print the duration and the result of each.
+run_suites = failed=; report=; for suite in $(1); do \
+		echo "==> make $$suite"; started=$$(date +%s); result=passed; \
+		$(MAKE) $$suite $(2) || { failed="$$failed $$suite"; result=FAILED; }; \
+		report="$$report$$(printf '%6d s  %s  %s' $$(($$(date +%s) - started)) $$result $$suite)\n"; \
+	done; printf '%b' "$$report"; [ -z "$$failed" ] || { echo "failed:$$failed" >&2; exit 1; }
+
+.PHONY: test-commit
+test-commit: $(VENV) ## run the tests for each commit, as CI does (needs root)
+	@$(call run_suites,$(COMMIT_SUITES))
+
+.PHONY: test-nightly
+test-nightly: $(VENV) ## run the nightly tests: faults, upgrades, and simulations with new seeds (hours)
+	@$(call run_suites,$(NIGHTLY_SUITES),SEED0=$${SEED0:-$$(date +%y%j)000} MINUTES=$${MINUTES:-20})
+
+.PHONY: test-slice
+test-slice: $(VENV) ## run the short part of the nightly tests that the commit chooses (SLICE_NUMBER)
+	@[ -n "$(word $(SLICE_NUMBER),$(SLICES))" ] || { echo "SLICE_NUMBER must be 1 to $(words $(SLICES))" >&2; exit 2; }
+	@echo "==> slice $(SLICE_NUMBER): make $(subst $(comma), ,$(word $(SLICE_NUMBER),$(SLICES)))"
+	@$(MAKE) $(subst $(comma), ,$(word $(SLICE_NUMBER),$(SLICES)))
+
+.PHONY: test-release
+test-release: $(VENV) ## run all three levels before a release (IMAPTEST, PIGEONHOLE, CHECKOUTS)
+	@$(call run_suites,test-commit test-nightly $(RELEASE_SUITES))
+
+.PHONY: test-all
+test-all: $(VENV) ## run the tests for each commit and the nightly tests
+	@$(call run_suites,test-commit test-nightly)

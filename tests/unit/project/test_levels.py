@@ -1,0 +1,66 @@
+"""Tests that every test belongs to a suite, every suite to a level, and that CI skips nothing."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+
+
+def expand(text):
+    """Return the words that make expands a text to."""
+    command = ["make", "--silent", f"--eval=expand: ; @echo '{text}'", "expand"]
+    environment = {name: value for name, value in os.environ.items() if name != "MAKEFLAGS"}
+    return subprocess.check_output(command, cwd=ROOT, env=environment, text=True).split()
+
+
+def test_every_suite_is_in_one_level():
+    """A new suite cannot be forgotten, and no level names a suite that does not exist."""
+    suites = re.findall(r"^([a-z-]+):.*## ", (ROOT / "tests/suites.mk").read_text(), re.MULTILINE)
+    levels = expand("$(COMMIT_SUITES) $(NIGHTLY_SUITES) $(RELEASE_SUITES)")
+    assert sorted(levels) == sorted(["lint", "test", *suites])
+
+
+def test_every_test_file_is_in_a_suite():
+    """Some suite names each test file as a whole, or one of its directories."""
+    words = expand("$(IN_PROCESS_TESTS) $(CLUSTER_TESTS)")
+    words += (ROOT / "tests/suites.mk").read_text().split() + expand("$(LONG_CLUSTER_TESTS)")
+    named = {ROOT / word for word in words if word.startswith("tests/")}
+    files = (ROOT / "tests").rglob("test_*.py")
+    assert [file for file in files if named.isdisjoint([file, *file.parents])] == []
+
+
+def test_slices_are_parts_of_nightly_suites():
+    """Each slice runs a nightly suite, and the commit chooses one of the slices."""
+    slices = expand("$(SLICES)")
+    assert {each.partition(",")[0] for each in slices} <= set(expand("$(NIGHTLY_SUITES)"))
+    assert 1 <= int(*expand("$(SLICE_NUMBER)")) <= len(slices)
+
+
+@pytest.mark.slow
+def test_a_missing_program_fails_where_skips_are_forbidden(tmp_path):
+    """In CI, a skip fails its test, unless no installation could make the test run."""
+    shutil.copy(ROOT / "tests/conftest.py", tmp_path)
+    (tmp_path / "test_skips.py").write_text(
+        "import pytest\n"
+        "def test_call(): pytest.skip('Postfix is not installed')\n"
+        "@pytest.mark.skipif(True, reason='slapd is not installed')\n"
+        "def test_marker(): pass\n"
+        "def test_other(): pytest.skip('not applicable: no corpus is given')\n"
+    )
+    environment = {"MAILRAFT_TESTS_FORBID_SKIPS": "1", "PYTHONPATH": str(ROOT / "tests/support")}
+    result = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:locust"],
+        cwd=tmp_path,
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "1 failed, 1 skipped, 1 error" in result.stdout
+    assert "must not be skipped: slapd is not installed" in result.stdout
