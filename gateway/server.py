@@ -10,6 +10,7 @@ from typing import Final
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
@@ -96,6 +97,7 @@ class GatewayOptions:
     pop3: Pop3Options = field(default_factory=Pop3Options)
     proxy: ProxyPolicy = field(default_factory=ProxyPolicy)
     mail_log: MailLog = field(default_factory=MailLog)
+    recipient_delimiter: RecipientDelimiter = DEFAULT_DELIMITER
 
 
 class Gateway:
@@ -139,7 +141,9 @@ class Gateway:
         self._monitor_task = asyncio.create_task(self._monitor())
         domains = [*options.domains, *options.logins.recipient_domains]
         recipients = ExternalRecipients(options.logins.external_backends, domains, self._metrics)
-        addresses = AddressResolver(self._client, options.domains, recipients.look_up)
+        addresses = AddressResolver(
+            self._client, options.domains, recipients.look_up, delimiter=options.recipient_delimiter
+        )
         logins = LoginManager(
             self._client,
             addresses,

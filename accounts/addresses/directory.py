@@ -8,7 +8,6 @@ from typing import Final, NamedTuple, Self
 
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.syntax import (
-    RECIPIENT_DELIMITER,
     MailAddress,
     ascii_domain,
     fold,
@@ -108,7 +107,7 @@ class AddressDirectory:
     """
 
     def __init__(self, mail: AsyncClient, index: NameIndex, domains: Sequence[str]) -> None:
-        self._client, self._index = mail, index
+        self._client, self._index, self.delimiter = mail, index, index.delimiter
         self._domains = [ascii_domain(each) for each in domains]
         self._entries: dict[str, DirectoryEntry | None] = {}
         self._accounts: dict[str, account_pb2.Account] = {}
@@ -178,7 +177,7 @@ class AddressDirectory:
             return entry
         if any(self._entries.get(each) for key in names for each in self._candidate_names(key)):
             raise UnusableNameError("a login back end has returned the name of an alias as a user")
-        if RECIPIENT_DELIMITER in address.local_part:
+        if self.delimiter.strip(address) != address:
             for key, _ in keys:
                 if (entry := await self.find(MailAddress.parse(key))) and entry.extension:
                     raise UnusableNameError(
@@ -191,10 +190,12 @@ class AddressDirectory:
         self, address: MailAddress, look_up: RecipientLookup
     ) -> DirectoryEntry | None:
         """Return the account to which a login back end assigns the address, or None."""
-        user, delimiter, extension = address.local_part.partition(RECIPIENT_DELIMITER)
+        user, extension = self.delimiter.split(address.local_part)
         if name := await look_up(address):
             return await self.find_user(name)
-        if user and delimiter and (name := await look_up(address._replace(local_part=user))):
+        if user != address.local_part and (
+            name := await look_up(address._replace(local_part=user))
+        ):
             return (await self.find_user(name))._replace(extension=extension)
         return None
 
@@ -261,13 +262,13 @@ class AddressDirectory:
     def _search_keys(self, address: MailAddress) -> Iterator[tuple[str, str]]:
         if not address.local_part:
             return
-        user, delimiter, extension = address.local_part.partition(RECIPIENT_DELIMITER)
+        user, extension = self.delimiter.split(address.local_part)
         domains = [address.domain]
         if address.domain and self.is_local(address.domain):
             domains.append("")
         for domain in domains:
             yield MailAddress(address.local_part, domain).to_unquoted(), ""
-            if user and delimiter:
+            if user != address.local_part:
                 yield MailAddress(user, domain).to_unquoted(), extension
 
     async def _search(

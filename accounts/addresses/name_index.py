@@ -14,7 +14,8 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import fold, fold_local_part
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter, get_delimiter
+from mailraft.accounts.addresses.syntax import fold
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.pacing import Pacer
 from mailraft.wire import errors, limits
@@ -36,7 +37,14 @@ class NameIndex:
     The index also records which account names have been reused after a deletion.
     """
 
-    def __init__(self, mail: AsyncClient, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        mail: AsyncClient,
+        now: Callable[[], float] = time.monotonic,
+        *,
+        delimiter: RecipientDelimiter | None = None,
+    ) -> None:
+        self.delimiter = delimiter or get_delimiter()
         self._client, self._now = mail, now
         self._spellings: dict[str, list[tuple[int, str]]] = {}
         self._reused_users: set[str] = set()
@@ -65,7 +73,7 @@ class NameIndex:
 
     def is_reused(self, address: str) -> bool:
         """Return whether an account with the user part of this address has been recreated."""
-        return fold_local_part(address) in self._reused_users
+        return self.delimiter.fold_user(address) in self._reused_users
 
     async def refresh(self, max_age_s: float = 0.0) -> None:
         """Rebuild the index if it is older than `max_age_s` and the rate limit permits a
@@ -101,7 +109,7 @@ class NameIndex:
         try:
             async for created_time_ms, name, is_reused in self._list_names():
                 if is_reused:
-                    reused_users.add(fold_local_part(name))
+                    reused_users.add(self.delimiter.fold_user(name))
                 self._budget_names -= 1
                 if (folded := fold(name)) != name:
                     names_by_folded.setdefault(folded, []).append((created_time_ms, name))

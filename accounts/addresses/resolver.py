@@ -12,6 +12,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import (
     AddressDirectory,
     DirectoryEntry,
@@ -20,10 +21,8 @@ from mailraft.accounts.addresses.directory import (
 )
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.syntax import (
-    RECIPIENT_DELIMITER,
     MailAddress,
     ascii_domain,
-    fold,
 )
 from mailraft.client import AsyncClient
 from mailraft.common.pacing import Pacer
@@ -94,10 +93,16 @@ class AddressResolver:
     """
 
     def __init__(
-        self, mail: AsyncClient, domains: Sequence[str] = (), look_up: RecipientLookup | None = None
+        self,
+        mail: AsyncClient,
+        domains: Sequence[str] = (),
+        look_up: RecipientLookup | None = None,
+        *,
+        delimiter: RecipientDelimiter | None = None,
     ) -> None:
         self._client, self._domains, self._look_up = mail, tuple(domains), look_up
-        self._index = NameIndex(mail)
+        self._index = NameIndex(mail, delimiter=delimiter)
+        self.delimiter = self._index.delimiter
 
     async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
         """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
@@ -253,10 +258,6 @@ def _format_address(address: MailAddress) -> str:
         return address.to_unquoted()
 
 
-def _folded_user(address: MailAddress) -> str:
-    return fold(address.local_part.partition(RECIPIENT_DELIMITER)[0])
-
-
 class _Expansion:
     """The expansion of one address, which follows its aliases and collects the recipients.
 
@@ -344,16 +345,19 @@ class _Expansion:
 
         Postfix receives such addresses unchanged, and looks each of them up itself.
         """
-        targets, user = [], _folded_user(address)
+        delimiter = self.directory.delimiter
+        targets, user = [], delimiter.fold_user(address.to_unquoted())
         for text in entry.targets:
             await self._pacer.checkpoint()
             target_address = MailAddress.parse(text)
             if (
                 target_address.local_part
                 and target_address.domain
-                and _folded_user(target_address) != user
+                and delimiter.fold_user(text) != user
             ):
-                targets.append(_AliasTarget(target_address.with_extension(entry.extension), None))
+                targets.append(
+                    _AliasTarget(delimiter.extend(target_address, entry.extension), None)
+                )
             else:
                 targets.append(await self._resolve(address, entry, text))
         return targets
@@ -448,7 +452,7 @@ class _Expansion:
         if not target.local_part:  # In virtual(5), `@domain` is the same user in that domain.
             target = MailAddress(address.local_part, target.domain)
         else:
-            target = target.with_extension(alias.extension)
+            target = self.directory.delimiter.extend(target, alias.extension)
         try:
             entry = await self.find(target)
         except errors.AccountNotAllowedError:

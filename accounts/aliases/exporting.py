@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, fold
 from mailraft.accounts.aliases.references import AliasReferences, list_entries
@@ -85,7 +86,7 @@ class _VirtualTable:
         """Return an address for a target without a domain, if one is known to reach it."""
         if target.domain:
             return target
-        user = target.local_part.partition("+")[0]
+        user = get_delimiter().strip(target).local_part
         if not self._names & {fold(target.local_part), fold(user)}:
             return target._replace(domain=alias.domain or next(iter(self._domains), ""))
         # `carol@example.net` may be a different account from `carol`.

@@ -21,7 +21,6 @@ from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.syntax import (
     MailAddress,
     ascii_domain,
-    fold_local_part,
 )
 from mailraft.client import AsyncClient, Consistency
 from mailraft.wire import errors, limits
@@ -100,13 +99,16 @@ class AliasReferences:
         # The empty domain keeps the list from being empty, which would make every domain local.
         local = sorted({ascii_domain(each) for each in (*name_domains, *domains, "")})
         self._directory = AddressDirectory(client, NameIndex(client), local)
+        self._delimiter = self._directory.delimiter
         self._reused_users = {
-            fold_local_part(each.name) for each in entries if each.predecessor_deleted_ms
+            self._delimiter.fold_user(each.name) for each in entries if each.predecessor_deleted_ms
         }
         self._by_user: defaultdict[str, list[AliasReference]] = defaultdict(list)
         for entry in entries:
             for target in entry.targets:
-                self._by_user[fold_local_part(target)].append(AliasReference(entry, target))
+                self._by_user[self._delimiter.fold_user(target)].append(
+                    AliasReference(entry, target)
+                )
 
     @classmethod
     async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
@@ -116,7 +118,7 @@ class AliasReferences:
     async def find(self, name: str) -> list[AliasReference]:
         """Return the targets that deliver to the account or alias of this name."""
         references = []
-        for reference in self._by_user.get(fold_local_part(name), ()):
+        for reference in self._by_user.get(self._delimiter.fold_user(name), ()):
             holder, target, _ = reference
             entry = await self._directory.find_target(holder, target, _domain(holder))
             if entry is None or entry.name != name or holder.name == name:
@@ -131,7 +133,9 @@ class AliasReferences:
         With `account_id`, return only the targets that have the user part of that account.
         """
         users = (
-            self._reused_users & {fold_local_part(account_id)} if account_id else self._reused_users
+            self._reused_users & {self._delimiter.fold_user(account_id)}
+            if account_id
+            else self._reused_users
         )
         return [
             each
@@ -144,7 +148,7 @@ class AliasReferences:
         """Return the targets that deliver to an account once it exists."""
         existing = (
             await self._directory.find_name(account_id)
-            if fold_local_part(account_id) in self._by_user
+            if self._delimiter.fold_user(account_id) in self._by_user
             else None
         )
         if existing is None or existing.name != account_id:
@@ -159,7 +163,7 @@ class AliasReferences:
             return []
         return [
             reference
-            for reference in self._by_user.get(fold_local_part(account_id), ())
+            for reference in self._by_user.get(self._delimiter.fold_user(account_id), ())
             if not self._directory.is_local(MailAddress.parse(reference.target).domain)
         ]
 
@@ -169,7 +173,7 @@ class AliasReferences:
         """
         changes: defaultdict[DirectoryEntry, dict[str, str]] = defaultdict(dict)
         for holder, target, extension in await self.find(old):
-            tagged = MailAddress.parse(new).with_extension(extension).to_unquoted()
+            tagged = self._delimiter.extend(MailAddress.parse(new), extension).to_unquoted()
             changes[holder][target] = tagged if extension else new
         return await self._to_changes(changes)
 

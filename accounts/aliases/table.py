@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import (
     DirectoryEntry,
     forwarding_targets,
@@ -11,7 +12,6 @@ from mailraft.accounts.addresses.directory import (
 )
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
 from mailraft.accounts.addresses.syntax import (
-    RECIPIENT_DELIMITER,
     MailAddress,
     ascii_domain,
     fold,
@@ -118,8 +118,7 @@ async def list_aliases(client: AsyncClient, target: str = "") -> list[tuple[str,
 
 
 def _matches(target: str, name: str) -> bool:
-    local_part, domain = MailAddress.parse(target)
-    untagged = MailAddress(local_part.partition(RECIPIENT_DELIMITER)[0], domain).to_unquoted()
+    untagged = get_delimiter().strip(MailAddress.parse(target)).to_unquoted()
     return fold(name) in {fold(target), fold(untagged)}
 
 

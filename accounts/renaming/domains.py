@@ -13,9 +13,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Self
 
+from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.syntax import (
-    RECIPIENT_DELIMITER,
     MailAddress,
     ascii_domain,
     fold,
@@ -179,7 +179,7 @@ class DomainRename:
 
     def _qualify(self, target: str) -> str:
         """Append the old domain to a target that refers to a name in that domain."""
-        user = target.partition(RECIPIENT_DELIMITER)[0]
+        user = get_delimiter().split(target)[0]
         if "@" in target or any(fold(each) in self._by_name for each in (target, user)):
             return target
         is_in_domain = any(fold(f"{each}@{self.old}") in self._by_name for each in (target, user))

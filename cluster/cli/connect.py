@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.cluster.cli.output import COMMON_PANEL
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError, UnreachableError
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
 
 LOCAL_DIRECTORY = Path(".mailraft")
 DEADLINE_S = 10.0
+DELIMITER_VARIABLE = "MAILRAFT_RECIPIENT_DELIMITER"
 
 ServerOption = Annotated[
     str | None,
@@ -126,6 +129,28 @@ def resolve_connection(
                 "mailraft certs init",
             )
     return ClusterConnection(server, directory, name, tuple(fallbacks))
+
+
+def find_recipient_delimiter() -> RecipientDelimiter:
+    """Return the gateways' recipient delimiter, from the environment or from `mailraft setup`.
+
+    Raises SettingsError if the value is not valid or the description cannot be read.
+    """
+    source, characters = DELIMITER_VARIABLE, os.environ.get(DELIMITER_VARIABLE)
+    try:
+        if characters is None and (managed := _find_setup_directory()) is not None:
+            source = str(managed.description)
+            tables = tomllib.loads(managed.description.read_text("utf-8-sig"))
+            merged = {**tables.get("postfix", {}), **tables.get("gateway", {})}
+            characters = merged.get("recipient_delimiter")
+        return DEFAULT_DELIMITER if characters is None else RecipientDelimiter(str(characters))
+    except FileNotFoundError:  # A copy of the directory needs only the certificates and the map.
+        return DEFAULT_DELIMITER
+    except (OSError, TypeError, ValueError) as error:
+        raise SettingsError(
+            f"cannot read the recipient delimiter from {source}: {error}",
+            f"correct it, or set {DELIMITER_VARIABLE}",
+        ) from None
 
 
 def _find_setup_directory() -> SetupDirectory | None:

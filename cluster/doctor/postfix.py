@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from mailraft.accounts.addresses.syntax import RECIPIENT_DELIMITER, ascii_domain
+from mailraft.accounts.addresses.syntax import ascii_domain
 from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.doctor.host import Host
 from mailraft.cluster.doctor.ports import to_local_address
@@ -99,11 +99,13 @@ class _PostfixChecks:
             yield self._check_policy_service()
         if gateway.postfix_sasl_address:
             yield from self._check_submission()
-        if RECIPIENT_DELIMITER not in parameters.get("recipient_delimiter", ""):
+        delimiter = parameters.get("recipient_delimiter", "")
+        if set(delimiter) != set(gateway.recipient_delimiter):
             yield Finding.warning(
                 "recipient_delimiter",
-                f"Postfix does not treat user{RECIPIENT_DELIMITER}tag as an address of user",
-                self._advise(f"recipient_delimiter={RECIPIENT_DELIMITER}"),
+                f"Postfix splits off address extensions at {delimiter!r}, but the gateway at "
+                f"{gateway.recipient_delimiter!r}",
+                self._advise(f"recipient_delimiter={gateway.recipient_delimiter}"),
             )
         for name in ("smtpd_tls_cert_file", "smtpd_tls_key_file"):
             if (path := parameters.get(name, "")).startswith("/") and _is_missing(path):

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.login_backends import build_login_options
@@ -92,6 +93,7 @@ class GatewayProcess:
             pop3=settings.build_pop3_options(),
             name=settings.name,
             domains=settings.domains,
+            recipient_delimiter=RecipientDelimiter(settings.recipient_delimiter),
             lmtp=settings.lmtp_address,
             postfix_maps=settings.postfix_maps_address,
             postfix_sasl=settings.postfix_sasl_address,

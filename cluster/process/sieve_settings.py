@@ -32,6 +32,7 @@ def build_sieve_settings(settings: GatewaySettings) -> Settings:
             "bad setting sieve_vacation_min_period_s: must not exceed sieve_vacation_max_period_s"
         )
     return Settings(
+        recipient_delimiter=settings.recipient_delimiter,
         vacation_min_period_s=settings.sieve_vacation_min_period_s,
         vacation_max_period_s=settings.sieve_vacation_max_period_s,
         editheader_forbid_add=tuple(settings.sieve_editheader_forbid_add),

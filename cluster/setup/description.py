@@ -160,6 +160,24 @@ class Description(SettingsTable):
             raise ValueError("tls_key: must be an absolute path if and only if tls_certificate is")
         return self
 
+    @model_validator(mode="after")
+    def _require_one_recipient_delimiter(self) -> Self:
+        tables: dict[str, Mapping[str, Any]] = {"postfix": self.postfix}
+        tables |= {f"hosts.{name}.gateway": host.gateway for name, host in self.hosts.items()}
+        expected = self.recipient_delimiter
+        for name, table in tables.items():
+            if table.get("recipient_delimiter", expected) != expected:
+                raise ValueError(
+                    f"{name}.recipient_delimiter: must be the same for Postfix and all gateways; "
+                    "set only gateway.recipient_delimiter"
+                )
+        return self
+
+    @property
+    def recipient_delimiter(self) -> str:
+        """The recipient delimiter of Postfix and the gateways, which either table may set."""
+        return str({**self.postfix, **self.gateway}.get("recipient_delimiter", "+"))
+
     @property
     def is_tls_on_hosts(self) -> bool:
         """Whether the certificate for mail clients is on the hosts, instead of in the bundles."""

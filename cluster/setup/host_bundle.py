@@ -181,6 +181,7 @@ def _build_postfix_fields(description: Description) -> dict[str, Any]:
         maps=POSTFIX_LISTENERS["postfix_maps_address"],
         sasl=POSTFIX_LISTENERS["postfix_sasl_address"],
         policy=POSTFIX_LISTENERS["postfix_policy_address"],
+        recipient_delimiter=description.recipient_delimiter,
     )
     for name, value in description.postfix.items():
         table = overrides if "/" in name else main

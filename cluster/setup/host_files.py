@@ -13,7 +13,14 @@ MESSAGE_SIZE_LIMIT = 50_000_000
 
 
 def postfix_settings(
-    hostname: str, domains: Sequence[str], *, lmtp: str, maps: str, sasl: str, policy: str
+    hostname: str,
+    domains: Sequence[str],
+    *,
+    lmtp: str,
+    maps: str,
+    sasl: str,
+    policy: str,
+    recipient_delimiter: str = "+",
 ) -> tuple[dict[str, str], dict[str, str], dict[str, str]]:
     """Return the main.cf parameters, the master.cf services and the overrides of those services.
 
@@ -22,7 +29,7 @@ def postfix_settings(
     """
     main = {
         "myhostname": hostname,
-        "recipient_delimiter": "+",
+        "recipient_delimiter": recipient_delimiter,
         "message_size_limit": str(MESSAGE_SIZE_LIMIT),
         "mailbox_size_limit": "0",
         "virtual_mailbox_domains": ", ".join(domains),

@@ -102,6 +102,7 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
         "imaps_address": "[::]:993",
         "managesieve_address": "[::]:4190",
         **({"pop3_address": "[::]:110", "pop3s_address": "[::]:995"} if description.pop3 else {}),
+        "recipient_delimiter": description.recipient_delimiter,
         "smtp_relay": "127.0.0.1:25",
         "log_addresses": True,
     }

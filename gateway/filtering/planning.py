@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Final, TypeVar
 
-from mailraft.accounts.addresses.syntax import RECIPIENT_DELIMITER, MailAddress
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER
+from mailraft.accounts.addresses.syntax import MailAddress
 from mailraft.accounts.queue.entries import PREFIX
 from mailraft.accounts.scripts import memory
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
@@ -223,7 +224,7 @@ class Planner:
     def _incoming(self) -> IncomingMail:
         local, message = self._recipient.local, self._message
         final = MailAddress.parse(local.final_address)
-        user = final._replace(local_part=final.local_part.partition(RECIPIENT_DELIMITER)[0])
+        user = DEFAULT_DELIMITER.strip(final)
         addresses = (local.account.account_id, user.to_unquoted(), local.final_address)
         return IncomingMail(
             message.sender,

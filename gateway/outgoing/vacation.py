@@ -13,7 +13,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import MailAddress, fold, fold_local_part
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER
+from mailraft.accounts.addresses.syntax import MailAddress, fold
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
@@ -75,7 +76,7 @@ def compose_vacation(
 
 def _fold_base(address: str) -> tuple[str, str]:
     """Return the canonical local part of an address without its extension, and its domain."""
-    return fold_local_part(address), MailAddress.parse(fold(address)).domain
+    return DEFAULT_DELIMITER.fold_user(address), MailAddress.parse(fold(address)).domain
 
 
 def _check_sender(sender: str, own: Iterable[str]) -> None:
@@ -83,7 +84,7 @@ def _check_sender(sender: str, own: Iterable[str]) -> None:
         raise NotSentError("the envelope sender is null")
     if _fold_base(sender) in map(_fold_base, own):
         raise NotSentError("the sender is an address of the user")
-    if _SYSTEM_LOCAL_PART.fullmatch(fold_local_part(sender)):
+    if _SYSTEM_LOCAL_PART.fullmatch(DEFAULT_DELIMITER.fold_user(sender)):
         raise NotSentError("the sender is a mail system or a list manager")
 
 

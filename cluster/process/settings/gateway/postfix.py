@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from typing import Annotated, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.cluster.process.settings.fields import Domain, ListenerAddress
 from mailraft.cluster.process.settings.process import ProcessSettings
+
+
+def _validate_delimiter(characters: str) -> str:
+    return RecipientDelimiter(characters).characters
 
 
 class PostfixSettings(ProcessSettings):
@@ -18,6 +23,12 @@ class PostfixSettings(ProcessSettings):
 
     With example.org, mail for alice@example.org goes to the account alice, unless an account is
     named after the full address. If empty, this applies to every domain.
+    """
+    recipient_delimiter: Annotated[str, AfterValidator(_validate_delimiter)] = "+"
+    """The characters that separate a user name from an address extension, as in `alice+lists`.
+
+    It must equal the Postfix parameter of the same name. With `+-`, either character separates.
+    If empty, addresses have no extensions.
     """
     lmtp_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to accept LMTP deliveries; disabled if empty.
