@@ -10,9 +10,6 @@ from mailraft.client.calls import INBOX_ID
 from mailraft.v1 import message_pb2
 from mailraft.wire import errors
 
-# A node serves no other client while it reads the messages of one request.
-_IDS_PER_READ = 250
-
 
 def find_inbox_membership(message: message_pb2.Message) -> message_pb2.Membership | None:
     """Return the membership of a message in the INBOX, or None if it is not there."""
@@ -33,17 +30,11 @@ async def assign_uidls(
     `replace`, a message keeps a UIDL that is already saved. Return a note for the operator if the
     store cannot hold the UIDLs, which must not keep the mail from being copied, or else "".
     """
-    ids, entries, uid_validity = list(uidls), dict[int, SavedUidl](), 0
-    for start in range(0, len(ids), _IDS_PER_READ):
-        batch, token = ids[start : start + _IDS_PER_READ], ""
-        while True:
-            page = await client.get_messages(account, batch, page_token=token)
-            for message in page.messages:
-                if membership := find_inbox_membership(message):
-                    entries[membership.uid] = uidls[message.id]
-                    uid_validity = membership.uid_validity
-            if not (token := page.next_page_token):
-                break
+    entries, uid_validity = dict[int, SavedUidl](), 0
+    async for message in client.iter_selected_messages(account, list(uidls)):
+        if membership := find_inbox_membership(message):
+            entries[membership.uid] = uidls[message.id]
+            uid_validity = membership.uid_validity
     for uid, entry in list(entries.items()):
         if entry.uid_validity == uid_validity and not is_same_inbox:
             # The UID of another mailbox may denote another message here. Clients would miss one of

@@ -25,6 +25,9 @@ from mailraft.client.results import (
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, feature_levels, limits
 
+# A node serves no other client while it reads the messages of one request.
+_IDS_PER_READ = 200
+
 
 class MessageCalls(BodyCalls, FlagCalls):
     """The part of the client API that delivers, reads and modifies messages.
@@ -171,6 +174,39 @@ class MessageCalls(BodyCalls, FlagCalls):
             response.served,
             response.not_found_ids,
         )
+
+    async def iter_selected_messages(
+        self,
+        account_id: str,
+        messages: Sequence[str] | common_pb2.UidSet,
+        *,
+        view: MessageView = MessageView.BASIC,
+        **args: Unpack[ReadArgs],
+    ) -> AsyncGenerator[message_pb2.Message, None]:
+        """Yield the messages with the given ids or UIDs, fetching pages with get_messages.
+
+        There may be any number of ids. Each message is yielded once, in the order of the ids or in
+        UID order. Unknown ids and UIDs are skipped. `deadline_s` applies to each page.
+
+        Raises MailboxNotFoundError or UidValidityMismatchError.
+        """
+        batches: list[Sequence[str] | common_pb2.UidSet]
+        if isinstance(messages, common_pb2.UidSet):
+            batches = [messages]
+        else:
+            ids = list(dict.fromkeys(calls.require_list(messages, "messages")))
+            batches = [ids[at : at + _IDS_PER_READ] for at in range(0, len(ids), _IDS_PER_READ)]
+        for batch in batches:
+            page_token = ""
+            while True:
+                page = await self.get_messages(
+                    account_id, batch, page_token=page_token, view=view, **args
+                )
+                for message in page.messages:
+                    yield message
+                page_token = page.next_page_token
+                if not page_token:
+                    break
 
     async def list_messages(
         self,

@@ -28,6 +28,9 @@ from mailraft.client.sync.flags import FlagCalls
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, feature_levels, limits
 
+# A node serves no other client while it reads the messages of one request.
+_IDS_PER_READ = 200
+
 
 class MessageCalls(BodyCalls, FlagCalls):
     """The part of the client API that delivers, reads and modifies messages.
@@ -174,6 +177,38 @@ class MessageCalls(BodyCalls, FlagCalls):
             response.served,
             response.not_found_ids,
         )
+
+    def iter_selected_messages(
+        self,
+        account_id: str,
+        messages: Sequence[str] | common_pb2.UidSet,
+        *,
+        view: MessageView = MessageView.BASIC,
+        **args: Unpack[ReadArgs],
+    ) -> Generator[message_pb2.Message, None, None]:
+        """Yield the messages with the given ids or UIDs, fetching pages with get_messages.
+
+        There may be any number of ids. Each message is yielded once, in the order of the ids or in
+        UID order. Unknown ids and UIDs are skipped. `deadline_s` applies to each page.
+
+        Raises MailboxNotFoundError or UidValidityMismatchError.
+        """
+        batches: list[Sequence[str] | common_pb2.UidSet]
+        if isinstance(messages, common_pb2.UidSet):
+            batches = [messages]
+        else:
+            ids = list(dict.fromkeys(calls.require_list(messages, "messages")))
+            batches = [ids[at : at + _IDS_PER_READ] for at in range(0, len(ids), _IDS_PER_READ)]
+        for batch in batches:
+            page_token = ""
+            while True:
+                page = self.get_messages(
+                    account_id, batch, page_token=page_token, view=view, **args
+                )
+                yield from page.messages
+                page_token = page.next_page_token
+                if not page_token:
+                    break
 
     def list_messages(
         self,

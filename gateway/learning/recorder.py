@@ -111,12 +111,5 @@ class LessonRecorder:
 async def _read_blob_ids(
     client: AsyncClient, account_id: str, uid_set: common_pb2.UidSet
 ) -> list[str]:
-    blob_ids: dict[str, None] = {}
-    page_token = ""
-    while True:
-        page = await client.get_messages(
-            account_id, uid_set, page_token=page_token, consistency=Consistency.LEASE
-        )
-        blob_ids |= dict.fromkeys(each.blob_id for each in page.messages)
-        if not (page_token := page.next_page_token):
-            return list(blob_ids)
+    messages = client.iter_selected_messages(account_id, uid_set, consistency=Consistency.LEASE)
+    return list(dict.fromkeys([each.blob_id async for each in messages]))

@@ -231,11 +231,5 @@ class _SizeReader:
         self, uids: Sequence[int], view: MessageView
     ) -> list[message_pb2.Message]:
         uid_set = _to_uid_set(self._inbox.id, self._inbox.uid_validity, uids)
-        messages, token = list[message_pb2.Message](), ""
-        while True:
-            page = await self._client.get_messages(
-                self._account, uid_set, view=view, page_token=token
-            )
-            messages += page.messages
-            if not (token := page.next_page_token):
-                return messages
+        messages = self._client.iter_selected_messages(self._account, uid_set, view=view)
+        return [each async for each in messages]

@@ -230,15 +230,7 @@ class Exporter:
 
     async def _get_messages(self, ids: list[str]) -> list[message_pb2.Message]:
         """Return the messages with the given IDs, omitting those that no longer exist."""
-        messages: list[message_pb2.Message] = []
-        token = ""
-        while ids:
-            page = await self._client.get_messages(self._account, ids, page_token=token)
-            messages += page.messages
-            token = page.next_page_token
-            if not token:
-                break
-        return messages
+        return [each async for each in self._client.iter_selected_messages(self._account, ids)]
 
     async def _export(self, group: list[IndexEntry]) -> None:
         bodies = await asyncio.gather(*(self._fetch(each) for each in group))

@@ -10,8 +10,6 @@ from mailraft.migrate.imports.report import ImportReport
 from mailraft.migrate.imports.state import ImportState
 from mailraft.v1 import message_pb2
 
-IDS_MAX = 200  # IDs per request. A node serves no other client while it reads them.
-
 
 @dataclass(frozen=True, slots=True)
 class ImportAccount:
@@ -24,16 +22,8 @@ class ImportAccount:
         self, ids: Iterable[str], view: MessageView = MessageView.BASIC
     ) -> dict[str, message_pb2.Message]:
         """Return the messages with the given IDs, by ID, omitting those that no longer exist."""
-        unique_ids = list(dict.fromkeys(ids))
-        messages: dict[str, message_pb2.Message] = {}
-        for start in range(0, len(unique_ids), IDS_MAX):
-            batch, token = unique_ids[start : start + IDS_MAX], ""
-            while True:
-                page = await self.client.get_messages(self.name, batch, page_token=token, view=view)
-                messages |= {each.id: each for each in page.messages}
-                if not (token := page.next_page_token):
-                    break
-        return messages
+        messages = self.client.iter_selected_messages(self.name, list(ids), view=view)
+        return {each.id: each async for each in messages}
 
 
 def find_uid(memberships: Iterable[message_pb2.Membership], mailbox_id: str) -> int:

@@ -29,11 +29,6 @@ class _SimulatedMessage(NamedTuple):
     memberships: Sequence[Membership]
 
 
-class _SimulatedPage(NamedTuple):
-    messages: Sequence[Message]
-    next_page_token: str
-
-
 class _SimulatedUpdate(NamedTuple):
     changed: Sequence[_SimulatedMessage]
 
@@ -128,18 +123,16 @@ class DryRunClient:
 
     # ---- Messages --------------------------------------------------------------------------------
 
-    async def get_messages(self, account: str, ids: Sequence[str], **args: Any) -> _SimulatedPage:
+    async def iter_selected_messages(
+        self, account: str, ids: Sequence[str], **args: Any
+    ) -> AsyncIterator[Message]:
         saved = {each: self._messages.get(each) for each in ids}
-        messages = [Message.FromString(bytes.fromhex(each)) for each in saved.values() if each]
+        for text in filter(None, saved.values()):
+            if (message := Message.FromString(bytes.fromhex(text))).memberships:
+                yield message
         stored_ids = [each for each, text in saved.items() if not text]
-        args["page_token"] = ""
-        while stored_ids:
-            page = await self._client.get_messages(account, stored_ids, **args)
-            messages += page.messages
-            if not page.next_page_token:
-                break
-            args["page_token"] = page.next_page_token
-        return _SimulatedPage([each for each in messages if each.memberships], "")
+        async for message in self._client.iter_selected_messages(account, stored_ids, **args):
+            yield message
 
     async def fetch_body(self, account: str, message_id: str, *, length: int) -> bytes:
         if message_id.startswith(_SIMULATED):
@@ -167,7 +160,7 @@ class DryRunClient:
         remove: Sequence[str] = (),
         **_: Any,
     ) -> _SimulatedUpdate:
-        existing = {each.id: each for each in (await self.get_messages(account, ids)).messages}
+        existing = {each.id: each async for each in self.iter_selected_messages(account, ids)}
         changed = []
         for message in (existing[each] for each in ids if each in existing):
             kept = {e.mailbox_id: e for e in message.memberships if e.mailbox_id not in remove}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Annotated
 
@@ -92,7 +92,10 @@ async def _watch_changes(
                 states[account], more = reply.new_state, reply.more
                 for each in reply.changes:
                     for kind, ids in (("created", each.created), ("updated", each.updated)):
-                        async for message in _fetch_messages(client, account, ids):
+                        # A later change reports the messages that no longer exist.
+                        async for message in client.iter_selected_messages(
+                            account, ids, view=MessageView.ENVELOPE
+                        ):
                             yield (
                                 account,
                                 kind,
@@ -101,19 +104,3 @@ async def _watch_changes(
                             )
                     for destroyed_id in each.destroyed:
                         yield account, "destroyed", message_pb2.Message(id=destroyed_id), []
-
-
-async def _fetch_messages(
-    client: AsyncClient, account: str, ids: Sequence[str]
-) -> AsyncGenerator[message_pb2.Message, None]:
-    """Yield those of the messages that still exist. A later change reports the destroyed ones."""
-    page_token = ""
-    while ids:
-        page = await client.get_messages(
-            account, ids, page_token=page_token, view=MessageView.ENVELOPE
-        )
-        for each in page.messages:
-            yield each
-        page_token = page.next_page_token
-        if not page_token:
-            return

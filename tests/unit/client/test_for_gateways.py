@@ -46,6 +46,23 @@ async def make_uid_set(mail: AsyncClient, *ranges: int) -> common_pb2.UidSet:
     return common_pb2.UidSet(mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=ranges)
 
 
+async def test_selected_messages_are_yielded_across_pages(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Any number of ids, or a UID set, yields each existing message once and in order."""
+    monkeypatch.setattr(headers, "PAGE_MESSAGES_MAX", 3)
+
+    async def list_ids(selection) -> list[str]:
+        messages = mail.iter_selected_messages("alice", selection, view=MessageView.HEADER)
+        return [each.id async for each in messages]
+
+    ids = await list_ids(await make_uid_set(mail, 1, 100))
+    assert len(set(ids)) == len(ids) == len(MESSAGES)
+    unknown = [f"M{number}" for number in range(1_000, 2_100)]
+    assert await list_ids([*ids[10:], *unknown, *ids]) == [*ids[10:], *ids[:10]]
+    assert await list_ids([]) == []
+
+
 async def test_headers_are_returned_verbatim(
     mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
