@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import itertools
 import os
+import secrets
+import stat
 from pathlib import Path
 
 
@@ -17,24 +19,46 @@ def opener(path: str, flags: int) -> int:
 
 
 def make_directory(path: Path) -> None:
-    """Create the directory and any missing parents with mode 0700."""
+    """Create the directory and any missing parents durably, with mode 0700."""
     for each in (*reversed(path.parents), path):
         if not each.is_dir():
             each.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(each.parent)
 
 
-def replace(path: Path, content: bytes, mode: int = 0o600) -> None:
-    """Create or replace a file atomically. It never has wider permissions than `mode`."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    temporary.unlink(missing_ok=True)
+def replace(
+    path: Path, content: bytes, mode: int = 0o600, *, keep_permissions: bool = False
+) -> None:
+    """Create or replace a file atomically and durably. It never has wider permissions than `mode`.
+
+    With `keep_permissions`, the file must exist, and it keeps its owner, group and mode instead.
+    The name of the temporary file begins with a dot.
+    """
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        with os.fdopen(
-            os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb"
-        ) as file:
+        with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            if keep_permissions:
+                previous = path.stat()
+                os.fchown(file.fileno(), previous.st_uid, previous.st_gid)
+                os.fchmod(file.fileno(), stat.S_IMODE(previous.st_mode))
             file.write(content)
+            file.flush()
+            # Otherwise a power failure could preserve the rename, but not the content.
+            os.fsync(file.fileno())
         temporary.replace(path)
-    finally:
+    except BaseException:
         temporary.unlink(missing_ok=True)
+        raise
+    sync_directory(path.parent)
+
+
+def sync_directory(directory: Path) -> None:
+    """Flush a directory to disk, so that changes to its entries survive a power failure."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def save_numbered_copy(path: Path) -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -38,10 +37,8 @@ class RunFile:
 
 def write(directory: Path, run: RunFile) -> None:
     """Atomically replace run.json, the file that describes a running local cluster."""
-    temporary = directory / f".{RUN_FILE}.{os.getpid()}"
-    with open(temporary, "w", encoding="utf-8", opener=private_files.opener) as file:
-        file.write(json.dumps({"version": VERSION, **asdict(run)}, indent=1) + "\n")
-    temporary.replace(directory / RUN_FILE)
+    text = json.dumps({"version": VERSION, **asdict(run)}, indent=1) + "\n"
+    private_files.replace(directory / RUN_FILE, text.encode())
 
 
 def read(directory: Path) -> RunFile | None:

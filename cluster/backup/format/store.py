@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -117,7 +116,7 @@ class DirectoryStore:
         """
         self._root = path
         if create:
-            _make_directory(path)
+            private_files.make_directory(path)
         elif not path.is_dir():
             raise NoStoreError(
                 f"{path} is not a directory", "specify the backup directory with --store"
@@ -125,18 +124,8 @@ class DirectoryStore:
 
     def put(self, name: str, data: bytes) -> None:
         path = self._root / name
-        _make_directory(path.parent)
-        partial = path.parent / f"{_HIDDEN}{secrets.token_hex(8)}"
-        try:
-            with open(partial, "wb", opener=private_files.opener) as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
-            partial.replace(path)
-        except BaseException:
-            partial.unlink(missing_ok=True)
-            raise
-        sync_directory(path.parent)
+        private_files.make_directory(path.parent)
+        private_files.replace(path, data)
 
     def get(self, name: str, size_bytes: int | None = None) -> bytes:
         try:
@@ -189,19 +178,3 @@ class DirectoryStore:
             yield
         finally:
             os.close(descriptor)
-
-
-def _make_directory(path: Path) -> None:
-    """Create a directory and its parents, and sync them so that they survive a power failure."""
-    if not path.is_dir():
-        _make_directory(path.parent)
-        path.mkdir(mode=0o700, exist_ok=True)
-        sync_directory(path.parent)
-
-
-def sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import os
-import secrets
-import stat
 from collections.abc import Callable
 from pathlib import Path
 
 from mailraft.cluster.backup.format.envelope import BackupKeyError
-from mailraft.cluster.backup.format.store import sync_directory
 from mailraft.common import private_files
 from mailraft.objects.encryption import EncryptionKey, KeyPurposeError, KeyRing
 
@@ -48,8 +45,11 @@ def check_absent(path: Path) -> None:
 def create_key_file(path: Path, purpose: str = "") -> KeyRing:
     """Create a key file with one new key. Raises FileExistsError if the file exists."""
     keys = KeyRing((EncryptionKey.generate(),), purpose)
-    _write_new_file(path, keys)
-    sync_directory(path.parent)
+    with open(path, "xb", opener=private_files.opener) as file:
+        file.write(keys.encode())
+        file.flush()
+        os.fsync(file.fileno())
+    private_files.sync_directory(path.parent)
     return keys
 
 
@@ -65,27 +65,14 @@ def remove_key(path: Path, key_id: str) -> KeyRing:
 
 def _update(path: Path, change: Callable[[KeyRing], tuple[EncryptionKey, ...]]) -> KeyRing:
     path = path.resolve()
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         # Concurrent updates could otherwise drop a key that has already been used.
         fcntl.flock(directory, fcntl.LOCK_EX)
-        stored, previous = load_keys(path), path.stat()
+        stored = load_keys(path)
         keys = KeyRing(change(stored), stored.purpose)
-        _write_new_file(temporary, keys)
         # The backup service must still be able to read the file after root has changed it.
-        os.chown(temporary, previous.st_uid, previous.st_gid)
-        temporary.chmod(stat.S_IMODE(previous.st_mode))
-        temporary.replace(path)
-        os.fsync(directory)
+        private_files.replace(path, keys.encode(), keep_permissions=True)
     finally:
         os.close(directory)
-        temporary.unlink(missing_ok=True)
     return keys
-
-
-def _write_new_file(path: Path, keys: KeyRing) -> None:
-    with open(path, "xb", opener=private_files.opener) as file:
-        file.write(keys.encode())
-        file.flush()
-        os.fsync(file.fileno())

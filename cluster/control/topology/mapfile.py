@@ -7,7 +7,6 @@ saves a copy of it.
 
 from __future__ import annotations
 
-import os
 import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -21,14 +20,14 @@ from mailraft.cluster.control.topology.placement import place
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN, select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.errors import MapFileError, TooOldError
-from mailraft.common import textfile
+from mailraft.common import private_files, textfile
 from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness, replica_id
-from mailraft.node.engine.files.watermark import sync_path
 from mailraft.router.core.ring import divide_slots
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
 from mailraft.wire.slots import SLOTS
 
+_FILE_MODE = 0o666  # A map holds no secret, so the umask decides who may read it.
 REPLICATION = 3
 SHARDS_MAX = 4_096
 NODES_MAX = 4_096
@@ -145,18 +144,9 @@ def save(path: Path, cluster_map: cluster_pb2.ClusterMap, *, sealed: bool = Fals
             _compute_checksum(path.read_text("utf-8", "replace")) if path.exists() else ""
         )
         before = [each for each in _read_checksums(path) if each == current_checksum]
-        _replace(_get_checksum_path(path), "\n".join([_compute_checksum(text), *before, ""]))
-    _replace(path, text)
-
-
-def _replace(path: Path, text: str) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    with temporary.open("w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
-    sync_path(path.parent)
+        checksums = "\n".join([_compute_checksum(text), *before, ""])
+        private_files.replace(_get_checksum_path(path), checksums.encode(), _FILE_MODE)
+    private_files.replace(path, text.encode(), _FILE_MODE)
 
 
 def load(path: Path, *, sealed: bool = False) -> cluster_pb2.ClusterMap:

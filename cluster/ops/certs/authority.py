@@ -107,7 +107,7 @@ def ensure(
             restricted to accounts would get a role that cannot be restricted.
     """
     if not dry_run:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        private_files.make_directory(folder)
     created: list[str] = []
     authority = _read(folder, CA_NAME)
     if authority is None:

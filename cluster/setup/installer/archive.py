@@ -11,6 +11,7 @@ from importlib import resources
 from pathlib import Path
 
 from .errors import RefusedError
+from .host import sync_directory
 from .manifest import FileEntry, Manifest
 
 MANIFEST = "manifest.json"
@@ -67,6 +68,7 @@ def write_bundle(path: Path, manifest: Manifest, members: Mapping[str, bytes]) -
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
+    sync_directory(path.parent)
 
 
 class Bundle:

@@ -19,9 +19,8 @@ from .paths import FAIL2BAN_DIRECTORY, SETTINGS_DIRECTORY, TLS_CERTIFICATE, TLS_
 
 CERTBOT_DIRECTORY = "/etc/letsencrypt"
 CERTBOT_HOOK = f"{CERTBOT_DIRECTORY}/renewal-hooks/deploy/mailraft"
-# These files are never merged, and their content is never printed or copied into the state.
-_OPAQUE_SUFFIXES = (".key", ".pem", ".json")
-# Any other file in the settings directory may be a password that a setting refers to.
+# Any other file in the settings directory may be a key or a password, whatever its name is. Such a
+# file is never merged, and its content is never printed or copied into the state.
 _PRINTABLE_SUFFIXES = (".toml", ".env", ".sieve")
 _DIFF_LINES_MAX = 40
 
@@ -86,7 +85,9 @@ class FilePlan:
             run.state.texts.pop(path, None)
         for entry, content in self._wanted.items():
             run.state.digests[entry.path] = entry.sha256
-            if not entry.path.endswith(_OPAQUE_SUFFIXES):
+            if _may_be_secret(entry.path):
+                run.state.texts.pop(entry.path, None)  # An earlier release may have copied it.
+            else:
                 run.state.texts[entry.path] = _decode(content)
         run.state.tls_sources = self._tls_sources
         run.save_state()
@@ -182,13 +183,19 @@ def _render_certbot_hook(sources: dict[str, str]) -> bytes:
     lines = ["#!/bin/sh", "# Gives a renewed certificate to mailraft and Postfix.", "set -e"]
     for path, source in sources.items():
         lines.append(f"install -g {USER} -m 0640 {shlex.quote(source)} {path}.new")
+    lines.append(f"sync {' '.join(f'{path}.new' for path in sources)}")
     lines += [f"mv {path}.new {path}" for path in sources]
+    lines.append(f"sync {Path(TLS_KEY).parent}")
     return "\n".join([*lines, "systemctl try-reload-or-restart postfix", ""]).encode()
+
+
+def _may_be_secret(path: str) -> bool:
+    return path.startswith(SETTINGS_DIRECTORY) and not path.endswith(_PRINTABLE_SUFFIXES)
 
 
 def _describe_conflict(path: str, current: bytes, wanted: bytes) -> str:
     summary = f"{path} has local edits that conflict with the bundle"
-    if path.startswith(SETTINGS_DIRECTORY) and not path.endswith(_PRINTABLE_SUFFIXES):
+    if _may_be_secret(path):
         return summary
     local, new = (each.decode(errors="replace").splitlines() for each in (current, wanted))
     diff = list(difflib.unified_diff(local, new, "local", "bundle", n=0, lineterm=""))

@@ -51,7 +51,7 @@ class Host:
         target = self.path(path)
         if target.is_file():  # A masked unit is a link to /dev/null, which must not be replaced.
             target = target.resolve()
-        target.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(target.parent)
         temporary = target.with_name(f".{target.name}.mailraft-tmp")
         temporary.unlink(missing_ok=True)
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as f:
@@ -60,20 +60,17 @@ class Host:
             f.flush()
             os.fsync(f.fileno())
         temporary.replace(target)
-        directory = os.open(target.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(target.parent)
 
     def link(self, path: str, target: str) -> None:
         """Create or replace a symbolic link atomically."""
         link = self.path(path)
-        link.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(link.parent)
         temporary = link.with_name(f".{link.name}.mailraft-tmp")
         temporary.unlink(missing_ok=True)
         temporary.symlink_to(target)
         temporary.replace(link)
+        sync_directory(link.parent)
 
     def set_permissions(self, path: Path, mode: int, owner: str, group: str) -> None:
         shutil.chown(path, owner, group)
@@ -148,3 +145,20 @@ class Host:
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
+
+
+def make_directory(path: Path, mode: int = 0o777) -> None:
+    """Create a directory durably unless it exists. Missing parents get the default mode."""
+    if not path.is_dir():
+        make_directory(path.parent)
+        path.mkdir(mode, exist_ok=True)
+        sync_directory(path.parent)
+
+
+def sync_directory(directory: Path) -> None:
+    """Flush a directory to disk, so that changes to its entries survive a power failure."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

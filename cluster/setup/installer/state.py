@@ -7,7 +7,7 @@ import json
 from dataclasses import dataclass, field
 
 from .errors import RefusedError
-from .host import Host
+from .host import Host, make_directory
 from .paths import STATE_DIRECTORY
 
 STATE_FILE = f"{STATE_DIRECTORY}/state.json"
@@ -54,5 +54,5 @@ class State:
     def save(self, host: Host) -> None:
         content = json.dumps(dataclasses.asdict(self), indent=1).encode()
         if host.read(STATE_FILE) != content:
-            host.path(STATE_DIRECTORY).mkdir(0o700, parents=True, exist_ok=True)
+            make_directory(host.path(STATE_DIRECTORY), 0o700)
             host.write(STATE_FILE, content, 0o600)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import PurePosixPath
 
 from .context import Installation
+from .host import make_directory, sync_directory
 from .paths import DATA_DIRECTORY, LOG_DIRECTORY, SETTINGS_DIRECTORY, TLS_KEY, USER
 
 _PACKAGES = ("python3-venv", "logrotate")
@@ -63,9 +64,10 @@ def create_directories(run: Installation) -> None:
         if not target.exists() and run.announce(f"create the directory {path}"):
             # The rename ensures that an interrupted run leaves no directory with the wrong owner.
             temporary = target.with_name(f".{target.name}.mailraft-tmp")
-            temporary.mkdir(parents=True, exist_ok=True)
+            make_directory(temporary)
             run.host.set_permissions(temporary, mode, owner, USER)
             temporary.rename(target)
+            sync_directory(target.parent)
     store = manifest.backup_store
     is_checked = store and not run.options.dry_run
     if is_checked and run.host.try_run("test", "-w", store, user=USER).returncode:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from flushes import record_flushes
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.setup import installer
 from mailraft.cluster.setup.installer.archive import Bundle
@@ -287,6 +288,25 @@ def test_a_locally_renewed_tls_certificate_is_kept(host: SimulatedHost, tmp_path
     host.path(TLS_KEY).unlink()
     install(host, bundle)
     assert (host.read(TLS_CERTIFICATE), host.read(TLS_KEY)) == (b"old", b"old")
+
+
+@pytest.mark.parametrize(
+    "name", ["certs/node-1.key", "tls/privkey.pem", "cold-keys", "ldap.secret"]
+)
+def test_keys_and_passwords_are_not_copied(host: SimulatedHost, tmp_path: Path, name: str) -> None:
+    """A secret exists in one file on the host, and the installer's state has only its digest."""
+    path = f"/etc/mailraft/{name}"
+    install(host, _bundle(tmp_path, {path: "a secret value\n"}))
+    assert [each for each, text in host.list_files().items() if b"a secret value" in text] == [path]
+
+
+def test_installed_files_survive_a_power_failure(tmp_path: Path) -> None:
+    """A key is flushed before it gets its name, and so is each directory that leads to it."""
+    host = SimulatedHost(tmp_path / "host")
+    with record_flushes() as flushes:
+        install(host, _bundle(tmp_path))
+    for path in (KEY, "/var/lib/mailraft/installer/state.json"):
+        assert flushes.is_durable(host.path(path), below=tmp_path)
 
 
 def test_an_unusable_certificate_is_rolled_back(host: SimulatedHost, tmp_path: Path) -> None:

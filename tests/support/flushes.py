@@ -1,0 +1,41 @@
+"""Records the calls of fsync, to determine which files would survive a power failure."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+
+class Flushes:
+    """The content of files and the entries of directories when they were last flushed."""
+
+    def __init__(self) -> None:
+        self._contents: dict[int, bytes] = {}
+        self._entries: dict[int, dict[str, int]] = {}
+
+    def record(self, descriptor: int) -> None:
+        path = Path(f"/proc/self/fd/{descriptor}")
+        if path.is_dir():
+            entries = {each.name: each.lstat().st_ino for each in path.iterdir()}
+            self._entries[path.stat().st_ino] = entries
+        else:
+            self._contents[path.stat().st_ino] = path.read_bytes()
+
+    def is_durable(self, path: Path, *, below: Path) -> bool:
+        """Return whether a file and the entries that lead to it from a directory were flushed."""
+        steps = [each for each in (path, *path.parents) if below in each.parents]
+        return self._contents.get(path.stat().st_ino) == path.read_bytes() and all(
+            self._entries.get(each.parent.stat().st_ino, {}).get(each.name) == each.stat().st_ino
+            for each in steps
+        )
+
+
+@contextmanager
+def record_flushes() -> Iterator[Flushes]:
+    """Replace fsync within the block."""
+    flushes = Flushes()
+    with mock.patch.object(os, "fsync", flushes.record):
+        yield flushes
