@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from dataclasses import dataclass
 
+from mailraft.gateway.auth import sasl
 from mailraft.wire import limits
 
 # This limits a command without its literals. RFC 7162 recommends at least 8,192 bytes.
@@ -12,7 +13,7 @@ LINE_MAX_BYTES = 64 * 1024
 # This limits the total size of the literals of a command other than APPEND and REPLACE.
 LITERALS_MAX_BYTES = 256 * 1024
 # Before login, this limits both a line and its literals. It is enough for the largest ID command.
-BEFORE_LOGIN_MAX_BYTES = 34 * 1024
+BEFORE_LOGIN_MAX_BYTES = sasl.RESPONSE_MAX_BYTES
 # These limit the total size and the number of the messages in one APPEND command.
 APPEND_MAX_BYTES = 2 * limits.UPLOAD_MAX_BYTES
 APPEND_MESSAGES_MAX = 256

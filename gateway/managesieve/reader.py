@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from mailraft.gateway.auth import sasl
 from mailraft.gateway.common.stream import LineTooLongError, ProtocolStream
 from mailraft.gateway.managesieve.responses import (
     CommandFailedError,
@@ -13,8 +14,8 @@ from mailraft.gateway.managesieve.responses import (
     SessionEndedError,
 )
 
-# This is enough for the longest login name and password in base64.
-LINE_MAX_BYTES: Final = 8 * 1024
+# RFC 5804 limits a quoted string to 1,024 bytes, but clients also quote an OAuth token.
+LINE_MAX_BYTES: Final = sasl.LINE_MAX_BYTES
 LITERALS_MAX: Final = 4  # No command has more than two arguments.
 # Clients send a literal without waiting, so the whole of it arrives even if it is too large.
 # It is discarded up to this multiple of the limit, beyond which the connection is closed.

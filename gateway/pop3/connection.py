@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.client import AsyncClient, MailraftError
+from mailraft.gateway.auth import sasl
 from mailraft.gateway.auth.logins import AuthenticatedUser, LoginManager
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -24,8 +25,8 @@ from mailraft.gateway.sessions.registry import ClientSession, SessionRegistry
 
 log = logging.getLogger(__name__)
 
-# RFC 2449 needs only 255 bytes, but a SASL response may hold an OAuth token of 16 KiB in base64.
-LINE_MAX_BYTES: Final = 24 * 1024
+# RFC 2449 needs only 255 bytes, but a SASL response may hold an OAuth token.
+LINE_MAX_BYTES: Final = sasl.LINE_MAX_BYTES
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,7 @@ from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongErr
 from mailraft.wire import limits
 from mailraft.wire.errors import MailraftError
 
-LINE_MAX_BYTES: Final = 16 * 1024
+LINE_MAX_BYTES: Final = sasl.LINE_MAX_BYTES
 IDLE_TIMEOUT_S: Final = 3_600.0  # Postfix keeps the connection open.
 REQUESTS_MAX: Final = 100  # The limit for concurrent requests on one connection.
 LOGIN_FAILED_TEXT: Final = "Wrong name or password"
@@ -104,7 +104,9 @@ class _SaslConnection:
                 self._is_postfix = True
             elif key == "resp":
                 # The protocol ignores everything after the response, which the user controls.
-                response = value
+                # Exim sends an empty value if the client has given no initial response, and "=" is
+                # an empty response (RFC 4954 section 4).
+                response = {"": None, "=": ""}.get(value, value)
                 break
         if len(self._tasks) - len(self._pending) >= REQUESTS_MAX:
             await self._reply("FAIL", request_id, *_TEMPORARY_FAILURE)

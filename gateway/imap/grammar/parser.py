@@ -77,9 +77,9 @@ def _parse_id(scanner: CommandScanner) -> c.Command:
 
 
 def _parse_login(scanner: CommandScanner) -> c.Command:
-    name = scanner.read_text()
+    name = scanner.read_credential()
     scanner.expect_space()
-    return c.LoginCommand(name, scanner.read_text())
+    return c.LoginCommand(name, scanner.read_credential())
 
 
 def _parse_authenticate(scanner: CommandScanner) -> c.Command:

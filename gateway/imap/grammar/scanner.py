@@ -32,6 +32,8 @@ INVALID_MAILBOX_NAME = "\0"
 _ATOM = re.compile(rb'[^\x00-\x20\x7f(){%*"\\\]]+')
 _ASTRING = re.compile(rb'[^\x00-\x20\x7f(){%*"\\]+')
 _PATTERN = re.compile(rb'[^\x00-\x20\x7f(){"\\]+')
+# This is any word that neither begins a quoted string nor ends with the size of a literal.
+_CREDENTIAL = re.compile(rb'(?!"|[^ ]*\{\d+\+?\}\Z)[^\x00-\x20\x7f]+')
 _FLAG = re.compile(rb'\\?[^\x00-\x20\x7f(){%*"\\\]]+')
 _QUOTED = re.compile(rb'"((?:[^"\\\r\n\x00]|\\["\\])*)"')
 _NUMBER = re.compile(rb"\d{1,20}")
@@ -164,6 +166,14 @@ class CommandScanner:
     def read_text(self) -> str:
         """Read an astring and decode it as UTF-8."""
         return _decode_utf8(self.read_astring())
+
+    def read_credential(self) -> str:
+        r"""Read the user name or the password of LOGIN, and decode it as UTF-8.
+
+        Clients such as Python's imaplib do not quote `alice*admin` or `EXAMPLE\alice`, although the
+        grammar requires it.
+        """
+        return _decode_utf8(self.read_string(_CREDENTIAL))
 
     def read_nstring(self) -> str | None:
         """Read a UTF-8 string, or return None for NIL."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 
 import pytest
 
@@ -18,6 +19,7 @@ from mailraft.gateway.auth.authenticator import (
     SecretKind,
 )
 from mailraft.gateway.auth.logins import LoginManager, LoginOptions
+from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES
 
 RESPONSES = {
     "OAUTHBEARER": "n,a={},\x01host=mail.example.org\x01port=143\x01auth=Bearer {}\x01\x01",
@@ -26,7 +28,7 @@ RESPONSES = {
 
 
 class FakeTokens(Authenticator):
-    """Accepts tokens of the form `valid:USER`, and is unavailable for the token `down`."""
+    """Accepts tokens of the form `valid:USER`, padded with dots. It is unavailable for `down`."""
 
     name, secret_kind, timeout_s = "tokens", SecretKind.TOKEN, 60.0
     error_challenge_fields = {"scope": "mail"}  # noqa: RUF012
@@ -35,7 +37,7 @@ class FakeTokens(Authenticator):
         kind, _, user = request.secret.partition(":")
         if kind == "down":
             raise BackendUnavailableError("down")
-        return Accepted(user) if kind == "valid" else Refusal.REJECTED
+        return Accepted(user.rstrip(".")) if kind == "valid" else Refusal.REJECTED
 
 
 @pytest.mark.slow
@@ -101,3 +103,32 @@ async def test_the_syntax_of_oauthbearer(store):
     ):
         with pytest.raises(sasl.MalformedResponseError):
             await run(response)
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+async def test_every_protocol_accepts_the_longest_token_of_imap(store, protocol):
+    """A response of the size that IMAP accepts is not too long for any other protocol."""
+    template = RESPONSES["OAUTHBEARER"]
+    size = BEFORE_LOGIN_MAX_BYTES // 4 * 3 - len(template.format("alice", ""))
+    if protocol == "imap":  # The command counts against the limit of its line.
+        size -= 30
+    async with run_login_gateway(store, LoginOptions([FakeTokens()])) as gateway:
+        response = template.format("alice", "valid:alice".ljust(size, "."))
+        assert await gateway.authenticate(protocol, "OAUTHBEARER", response) == "ok"
+
+
+async def test_an_empty_resp_is_no_initial_response(store):
+    """Exim sends `resp=` if its client has given no response, and then expects a challenge."""
+    plain = b64encode(f"\0alice\0{PASSWORD}".encode())
+    async with (
+        run_login_gateway(store, LoginOptions()) as gateway,
+        gateway.connect("postfix_sasl") as (reader, writer),
+    ):
+        await reader.readuntil(b"DONE\n")
+        for request, reply in (
+            (b"AUTH\t1\tPLAIN\tservice=smtp\tnologin\tresp=", b"CONT\t1\t"),
+            (b"CONT\t1\t" + plain, b"OK\t1\tuser=alice"),
+            (b"AUTH\t2\tPLAIN\tservice=smtp\tresp==", b"FAIL\t2\treason=Invalid PLAIN response"),
+        ):
+            writer.write(request + b"\n")
+            assert await reader.readline() == reply + b"\n"

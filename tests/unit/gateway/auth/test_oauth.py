@@ -117,6 +117,15 @@ async def test_malformed_tokens_cause_no_fetch(provider):
     assert provider.fetches == 0
 
 
+@pytest.mark.filterwarnings("ignore:The RSA key is")
+async def test_a_short_rsa_key_is_not_used(provider):
+    """A signature with an RSA key below 2,048 bits is rejected (RFC 7518 section 3.3)."""
+    weak = rsa.generate_private_key(65537, 2040)  # noqa: S505
+    provider.keys.append({**RSAAlgorithm.to_jwk(weak.public_key(), as_dict=True), "kid": "weak"})
+    assert await provider.log_in(provider.sign(weak, "weak", "RS256")) is Refusal.REJECTED
+    assert await provider.log_in(provider.sign()) == ALICE
+
+
 async def test_variations_among_providers(provider):
     """Other key types, scope claims and name claims work, and unusable keys are passed over."""
     strong, edwards = rsa.generate_private_key(65537, 2048), ed25519.Ed25519PrivateKey.generate()

@@ -11,7 +11,9 @@ from imap_gateway import PASSWORD, run_gateway
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth import throttle
 from mailraft.gateway.imap import ImapSettings
+from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.settings import FAILED_LOGINS_MAX
+from mailraft.gateway.mailboxes.imap_errors import BadError
 from mailraft.passwords import hashes as passwords
 
 
@@ -30,6 +32,22 @@ async def test_literals_are_accepted(port: int) -> None:
     async with connect_client(port, "") as imap_client:
         [result] = await imap_client("LOGIN {} {}", b"alice", PASSWORD.encode())
         assert result.startswith("OK [CAPABILITY IMAP4rev1 ")
+
+
+@pytest.mark.parametrize(
+    "word", ["alice*admin", "50%", r"EXAMPLE\alice", "(a)", "{a}", "a{1}b", 'o"b', "a]", "jörg"]
+)
+async def test_special_characters_need_no_quotes(word: str) -> None:
+    """A name or password without spaces is taken literally, as clients like imaplib send it."""
+    command = await parser.parse_paced([f"a LOGIN {word} {word}".encode()], False)
+    assert (command.name, command.password) == (word, word)
+
+
+@pytest.mark.parametrize("pieces", [[b'a LOGIN "a b'], [b"a LOGIN a b{1}", b"c", b""]])
+async def test_an_incomplete_string_is_no_password(pieces: list[bytes]) -> None:
+    """An open quotation mark, or a literal within a word, remains a syntax error."""
+    with pytest.raises(BadError):
+        await parser.parse_paced(pieces, False)
 
 
 async def test_refusals_do_not_reveal_accounts(port: int) -> None:

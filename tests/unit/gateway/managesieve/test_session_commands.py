@@ -120,7 +120,7 @@ async def test_oversized_input_closes_the_connection(start_server):
         ("alice", 'PUTSCRIPT "a" {4000000000+}'),
         ("alice", f'PUTSCRIPT "a" {{{"9" * 5000}+}}'),
         ("alice", "NOOP" + " {0+}\r\n" * 5),
-        ("alice", "x" * 9000),
+        ("alice", "x" * 40_000),
     ):
         async with connect(port, user) as sieve:
             assert (await sieve(command)).result.startswith("BYE")

@@ -351,3 +351,13 @@ async def test_fuzzed_sessions_agree_with_a_model(pop3_port, store, monkeypatch)
             if rng.random() < 0.7:
                 assert (await client("QUIT")).result == "+OK", seed
                 messages = [each for n, each in model.messages.items() if n not in model.deleted]
+
+
+async def test_the_next_login_does_not_list_a_deleted_message(pop3_port, store):
+    """The cached listing is replaced after a deletion, although that leaves UIDNEXT unchanged."""
+    await store.append("alice", MESSAGES[:3])
+    async with connect_pop3(pop3_port) as client:
+        uidls = await client.list_uidls()
+        assert [(await client(each)).result for each in ("DELE 2", "QUIT")] == ["+OK"] * 2
+    async with connect_pop3(pop3_port) as client:
+        assert await client.list_uidls() == [uidls[0], uidls[2]]

@@ -78,6 +78,20 @@ async def test_tls_enables_logins_and_admits_no_plaintext(store, tmp_path):
     assert [count("pop3_messages", action=each) for each in ("retrieved", "deleted")] == [1, 1]
 
 
+async def test_stls_discards_an_earlier_user(store, tmp_path):
+    """A USER that was sent in plaintext has no effect after STLS (RFC 2595 section 4)."""
+    authority.ensure(tmp_path, authority.names_of([1]), hosts=["127.0.0.1"])
+    tls = ServerTls(tmp_path / "node-1.pem", tmp_path / "node-1.key").context
+    trust = ssl.create_default_context(cafile=str(tmp_path / "ca.pem"))
+    logins = LoginManager(store, AddressResolver(store))
+    server = Pop3Server(store, logins, Pop3Options(plain_login=True), tls)
+    async with run_listener(server.serve) as port, connect_pop3(port, "") as client:
+        assert [(await client(each)).result for each in ("USER alice", "STLS")] == ["+OK"] * 2
+        await client.writer.start_tls(trust, server_hostname="127.0.0.1")
+        assert (await client(f"PASS {PASSWORD}")).text == "USER must precede PASS"
+        assert (await client.log_in()).result == "+OK"
+
+
 async def test_sasl_exchanges(pop3_port):
     """PLAIN and LOGIN work with and without an initial response, and bad exchanges are rejected."""
     plain, name, password = encode_plain("alice"), b64encode(b"alice"), b64encode(PASSWORD.encode())
