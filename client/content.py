@@ -104,6 +104,8 @@ class Upload:
         request_id: bytes,
         write_options: common_pb2.WriteOptions,
         for_request_id: bytes = b"",
+        *,
+        ignore_quota: bool = False,
     ) -> None:
         self._file: BinaryIO = io.BytesIO(data) if isinstance(data, bytes) else data
         self._start = self._file.tell()
@@ -112,6 +114,7 @@ class Upload:
             request_id=request_id,
             write_options=write_options,
             for_request_id=for_request_id,
+            ignore_quota=ignore_quota,
         )
 
     def measure(self) -> None:

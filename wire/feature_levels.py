@@ -55,6 +55,8 @@ SESSIONS = 4
 WITNESSES = 4
 # Old bodies can be moved to object storage.
 COLD_STORAGE = 4
+# A restore or a rename can store messages regardless of the quota.
+IGNORE_QUOTA = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 
@@ -126,6 +128,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Node.witness": WITNESSES,
         "mailraft.v1.Replica.witness": WITNESSES,
         "mailraft.v1.JobSpec.promote": WITNESSES,
+        "mailraft.internal.v1.Append.ignore_quota": IGNORE_QUOTA,
+        "mailraft.internal.v1.BeginUpload.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Command.cold": COLD_STORAGE,
         "mailraft.internal.v1.Reply.cold": COLD_STORAGE,
         "mailraft.internal.v1.ColdBodyRecord": COLD_STORAGE,

@@ -136,6 +136,7 @@ class BodyCalls(ClientBase):
         data: bytes | BinaryIO,
         *,
         for_request_id: bytes = b"",
+        ignore_quota: bool = False,
         **args: Unpack[WriteArgs],
     ) -> str:
         """Upload a message body of up to 50 MiB to an account, and return its blob id.
@@ -150,14 +151,19 @@ class BodyCalls(ClientBase):
 
         `for_request_id` is the request id of the delivery or append that will use the blob. With
         it, the retry of a call that has already stored these bytes succeeds even if the account is
-        now over quota.
+        now over quota. `ignore_quota` has the same meaning as in append.
 
         Raises MessageTooLargeError or OverQuotaError.
         """
         self._check_before_write(account_id, args)
         options = self._build_write_options(args, account_id)
         upload = content.Upload(
-            account_id, data, calls.get_request_id(args), options, for_request_id
+            account_id,
+            data,
+            calls.get_request_id(args),
+            options,
+            for_request_id,
+            ignore_quota=ignore_quota,
         )
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
         self._transport.run_blocking(upload.measure)
@@ -201,7 +207,12 @@ class BodyCalls(ClientBase):
         return accepted, rejected
 
     def _upload_large(
-        self, account_id: str, messages: Sequence[bytes | NewMessage], args: WriteArgs
+        self,
+        account_id: str,
+        messages: Sequence[bytes | NewMessage],
+        args: WriteArgs,
+        *,
+        ignore_quota: bool,
     ) -> list[bytes | NewMessage]:
         """Upload the large messages of an append, and return all messages, the large ones by blob
         id.
@@ -214,17 +225,28 @@ class BodyCalls(ClientBase):
                 prepared.append(each)
                 continue
             try:
-                blob_id = self._upload_for_call(account_id, message.raw, first_id, number, args)
+                blob_id = self._upload_for_call(
+                    account_id, message.raw, first_id, number, args, ignore_quota=ignore_quota
+                )
             except errors.MailraftError as error:
                 raise to_call_error(error, first_id) from None
             prepared.append(replace(message, raw=b"", blob_id=blob_id))
         return prepared
 
     def _upload_for_call(
-        self, account_id: str, raw: bytes, first_id: bytes, number: int, args: WriteArgs
+        self,
+        account_id: str,
+        raw: bytes,
+        first_id: bytes,
+        number: int,
+        args: WriteArgs,
+        *,
+        ignore_quota: bool = False,
     ) -> str:
         """Upload one body for a larger call, with that call's deadline and a derived request id."""
         upload_args: WriteArgs = {"request_id": derive_step_id(first_id, number)}
         if "deadline_s" in args:
             upload_args["deadline_s"] = args["deadline_s"]
-        return self.upload(account_id, raw, for_request_id=first_id, **upload_args)
+        return self.upload(
+            account_id, raw, for_request_id=first_id, ignore_quota=ignore_quota, **upload_args
+        )

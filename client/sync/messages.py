@@ -104,6 +104,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         mailbox: Mailbox = calls.INBOX,
         *,
         documents: Sequence[DocumentChange] = (),
+        ignore_quota: bool = False,
         **args: Unpack[WriteArgs],
     ) -> Sequence[delivery_pb2.AppendedMessage]:
         """Append messages to a mailbox atomically and in order, and return the result for each.
@@ -111,7 +112,8 @@ class MessageCalls(BodyCalls, FlagCalls):
         One call takes at most 256 messages and 4 MiB. A message larger than 1 MiB, up to 50 MiB, is
         uploaded first and does not count toward the size limit.
 
-        `documents` are changed atomically with the messages, and count toward the 4 MiB.
+        `documents` are changed atomically with the messages, and count toward the 4 MiB. With
+        `ignore_quota` (feature level 5), the messages are stored even if they exceed the quota.
 
         Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError, and with `documents`
         also the errors of write_documents.
@@ -120,11 +122,14 @@ class MessageCalls(BodyCalls, FlagCalls):
         changes = build_changes(documents)
         if changes:
             self._require_feature_level(feature_levels.DOCUMENTS, args)
-        messages = self._upload_large(account_id, messages, args)
+        messages = self._upload_large(account_id, messages, args, ignore_quota=ignore_quota)
         packing = self._get_compression()
         items = [calls.build_append_item(each, mailbox, packing) for each in messages]
         request = delivery_pb2.AppendMessagesRequest(
-            account_id=account_id, messages=items, document_changes=changes
+            account_id=account_id,
+            messages=items,
+            document_changes=changes,
+            ignore_quota=ignore_quota,
         )
         response: delivery_pb2.AppendMessagesResponse = self._write(request, args)
         return calls.require_level_met(response.served, response.messages)

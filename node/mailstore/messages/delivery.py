@@ -106,7 +106,15 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
         if item.uid:
             _skip_to_uid(account, item)
         stored = reply.append.messages.add()
-        messages.store(account, content, item.targets, item.keywords, stored, deleted=item.deleted)
+        messages.store(
+            account,
+            content,
+            item.targets,
+            item.keywords,
+            stored,
+            deleted=item.deleted,
+            quota_factor=None if command.ignore_quota else 1,
+        )
     reply.state.CopyFrom(account.close())
     return reply
 

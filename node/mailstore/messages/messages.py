@@ -38,6 +38,7 @@ def store(
     stored: command_pb2.StoredMessage,
     *,
     deleted: bool = False,
+    quota_factor: int | None = 1,
 ) -> None:
     """Add a new message to all target mailboxes, and fill in `stored` for the reply.
 
@@ -58,7 +59,7 @@ def store(
     if keywords:
         message.keywords.extend(keywords)
     message.thread_keys.extend(content.thread_keys)
-    add(account, message, body, mailboxes, deleted=deleted)
+    add(account, message, body, mailboxes, deleted=deleted, quota_factor=quota_factor)
     stored.message, stored.thread, stored.modseq = message.message, message.thread, account.modseq
     stored.body.index, stored.body.ordinal = body.log_index, body.ordinal
     stored.size_bytes, stored.sha256 = body.size_bytes, body.sha256

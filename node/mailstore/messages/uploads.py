@@ -41,7 +41,8 @@ def begin(context: CommandContext, command: command_pb2.Command) -> command_pb2.
         if (upload.size_bytes, upload.sha256) != (arguments.size_bytes, arguments.sha256):
             raise request_id_reused_error()
         return _make_reply(account, upload)
-    if 0 < account.quota_bytes < account.used_bytes + arguments.size_bytes:
+    is_too_large = 0 < account.quota_bytes < account.used_bytes + arguments.size_bytes
+    if is_too_large and not arguments.ignore_quota:
         raise MailstoreError(
             error_pb2.ERROR_REASON_OVER_QUOTA,
             "quota exceeded",

@@ -9,7 +9,7 @@ from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import documents, internal_time, mutations
 from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import delivery_pb2 as pb
-from mailraft.wire import bodies, tokens
+from mailraft.wire import bodies, feature_levels, tokens
 
 ITEMS_MAX = 256
 
@@ -25,6 +25,8 @@ async def AppendMessages(
     document_changes = documents.parse_changes(request.document_changes, "document_changes")
     replica = mutations.require_leader(request.account_id, call)
     action = command_pb2.Append(account_id=request.account_id, document_changes=document_changes)
+    if call.node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
+        action.ignore_quota = request.ignore_quota
     budget, dictionary = (
         DecompressionBudget(),
         bodies.max_dictionary_for_level(call.node.cluster.feature_level),

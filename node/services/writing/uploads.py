@@ -23,7 +23,7 @@ from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import incarnations, mutations
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.v1 import error_pb2
-from mailraft.wire import bodies, errors, limits, tokens
+from mailraft.wire import bodies, errors, feature_levels, limits, tokens
 
 CONCURRENT_UPLOADS_MAX = 16  # The maximum number of concurrent uploads per node.
 RETRY_AFTER_MS = 1_000
@@ -80,6 +80,8 @@ class _UploadStream:
         begin = command_pb2.BeginUpload(
             account_id=header.account_id, size_bytes=header.size_bytes, sha256=header.sha256
         )
+        if self._node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
+            begin.ignore_quota = header.ignore_quota
         committed = await self._commit(command_pb2.Command(begin_upload=begin))
         try:
             reply = mutations.unwrap_reply(committed)

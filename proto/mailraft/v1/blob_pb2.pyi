@@ -168,6 +168,7 @@ class UploadHeader(_message.Message):
     SHA256_FIELD_NUMBER: _builtins.int
     OFFSET_BYTES_FIELD_NUMBER: _builtins.int
     FOR_REQUEST_ID_FIELD_NUMBER: _builtins.int
+    IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     """Identifies the upload within the account."""
@@ -184,6 +185,8 @@ class UploadHeader(_message.Message):
     already stored these bytes in this account, the upload returns the existing blob_id instead of
     OVER_QUOTA, so that a retry succeeds.
     """
+    ignore_quota: _builtins.bool
+    """See AppendMessagesRequest.ignore_quota."""
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     def __init__(
@@ -196,10 +199,11 @@ class UploadHeader(_message.Message):
         sha256: _builtins.bytes = ...,
         offset_bytes: _builtins.int = ...,
         for_request_id: _builtins.bytes = ...,
+        ignore_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "for_request_id", b"for_request_id", "offset_bytes", b"offset_bytes", "request_id", b"request_id", "sha256", b"sha256", "size_bytes", b"size_bytes", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "for_request_id", b"for_request_id", "ignore_quota", b"ignore_quota", "offset_bytes", b"offset_bytes", "request_id", b"request_id", "sha256", b"sha256", "size_bytes", b"size_bytes", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -104,7 +104,7 @@ class PackRecord(_message.Message):
     """The name of the object in the bucket, which its encryption authenticates."""
     state: Global___PackState.ValueType
     size_bytes: _builtins.int
-    """The size of the object, and its encryption header (mailraft.wire.encryption). These fields and
+    """The size of the object, and its encryption header (mailraft.objects.encryption). These fields and
     `content_bytes` are set by the first MoveBodies command.
     """
     encryption_header: _builtins.bytes

@@ -961,7 +961,9 @@ class Append(_message.Message):
     ITEMS_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
+    IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
+    ignore_quota: _builtins.bool
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppendItem]: ...
     @_builtins.property
@@ -977,10 +979,11 @@ class Append(_message.Message):
         items: _abc.Iterable[Global___AppendItem] | None = ...,
         if_in_state: Global___AccountState | None = ...,
         document_changes: _abc.Iterable[Global___DocumentChange] | None = ...,
+        ignore_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "items", b"items"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "items", b"items"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1469,20 +1472,23 @@ class BeginUpload(_message.Message):
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     SHA256_FIELD_NUMBER: _builtins.int
+    IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     size_bytes: _builtins.int
     """The size and hash of the entire blob."""
     sha256: _builtins.bytes
+    ignore_quota: _builtins.bool
     def __init__(
         self,
         *,
         account_id: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
         sha256: _builtins.bytes = ...,
+        ignore_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "sha256", b"sha256", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "ignore_quota", b"ignore_quota", "sha256", b"sha256", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
