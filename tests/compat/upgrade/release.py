@@ -1,4 +1,4 @@
-"""Install the last release in its own virtual environment, as the start of an upgrade.
+"""Install a release in its own virtual environment, as the start of an upgrade.
 
 The commit comes from the changelog and the files from git. The release's own `make venv` installs
 its locked dependencies. The result is cached under build/releases/.
@@ -11,7 +11,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from releases import CHANGELOG, find_last_release
+from releases import CHANGELOG, find_last_release, parse_releases
 
 ROOT = Path(__file__).parents[3]
 INSTALL_DEADLINE_S = 600.0
@@ -25,9 +25,11 @@ class InstalledRelease:
     python: Path
 
 
-def install_release() -> InstalledRelease:
-    """Return the last release, installing it first if necessary."""
-    release = find_last_release(CHANGELOG.read_text("utf-8"))
+def install_release(version: str = "") -> InstalledRelease:
+    """Return a release, by default the last one, installing it first if necessary."""
+    changelog = CHANGELOG.read_text("utf-8")
+    releases = {each.version: each for each in parse_releases(changelog)}
+    release = releases[version] if version else find_last_release(changelog)
     assert release is not None, "CHANGELOG.md records no released commit"
     assert release.commit is not None
     directory = ROOT / "build" / "releases" / f"{release.version}-{release.commit[:12]}"

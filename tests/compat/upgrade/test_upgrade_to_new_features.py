@@ -7,10 +7,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.compat.upgrade.release import InstalledRelease
+from tests.compat.upgrade.release import InstalledRelease, install_release
 from tests.compat.upgrade.test_upgrade import OPERATIONS, OPTIONS, restart_nodes
 from tests.compat.upgrade.versions import (
-    PREVIOUS_FEATURE_LEVEL,
     TREE_PYTHON,
     VersionedCluster,
     wait_until,
@@ -32,14 +31,17 @@ from seaweedfs import SeaweedFs
 pytestmark = [
     pytest.mark.timeout(900, func_only=True),
     pytest.mark.slow,
-    pytest.mark.skipif(
-        PREVIOUS_FEATURE_LEVEL >= feature_levels.WITNESSES, reason="the last release has witnesses"
-    ),
 ]
 
 
+@pytest.fixture(scope="module")
+def before() -> InstalledRelease:
+    """Return the newest release that has neither witnesses nor cold storage."""
+    return install_release(feature_levels.get_first_release(feature_levels.WITNESSES - 1))
+
+
 async def run_old_cli(before: InstalledRelease, cluster: VersionedCluster, *command: str) -> str:
-    """Run a command of the last release, assert that it succeeds, and return its output."""
+    """Run a command of the old release, assert that it succeeds, and return its output."""
     options = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
     result = await asyncio.to_thread(
         subprocess.run,
@@ -96,12 +98,14 @@ async def test_upgraded_cluster_uses_a_witness_and_a_bucket(
 ) -> None:
     """Mail from before the upgrade and during it is moved, backed up, and survives a failover.
 
-    A witness and cold storage are refused until the upgrade is finalized. Clients of the last
+    A witness and cold storage are refused until the upgrade is finalized. Clients of the old
     release, which know neither, read cold bodies while a full node is down.
     """
     message = tmp_path / "message.eml"
     message.write_bytes(b"Subject: from an old client\r\n\r\nhello\r\n")
-    async with VersionedCluster(tmp_path / "cluster", OPTIONS, before.python) as cluster:
+    async with VersionedCluster(
+        tmp_path / "cluster", OPTIONS, before.python, feature_levels.WITNESSES - 1
+    ) as cluster:
         await cluster.wait_ready()
         site = ColdSite(cluster, server, tmp_path / "backup.key")
         await site.create_accounts()

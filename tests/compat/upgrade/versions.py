@@ -57,9 +57,15 @@ class VersionedCluster(LocalCluster):
 
     entries_max = 0
 
-    def __init__(self, directory: Path, options: LocalOptions, python: Path) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        options: LocalOptions,
+        python: Path,
+        feature_level: int = PREVIOUS_FEATURE_LEVEL,
+    ) -> None:
         super().__init__(directory, options)
-        self.python = python
+        self.python, self._feature_level = python, feature_level
 
     def child(self, node: int) -> VersionedChild:
         """Return the process of a node, or of the router if `node` is 0."""
@@ -86,7 +92,7 @@ class VersionedCluster(LocalCluster):
 
     def _prepare_map(self) -> int:
         port = super()._prepare_map()
-        self.map.feature_level = PREVIOUS_FEATURE_LEVEL
+        self.map.feature_level = self._feature_level
         mapfile.save(self.folder / "map.json", self.map)
         return port
 

@@ -143,13 +143,21 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
         "node/engine/store": "import mailraft.node.runtime",
         "mime/dates": "import mailraft.wire",
         "sieve/runtime": "import time",
+        "accounts/retry": "import mailraft.gateway",
+        "migrate/files": "import mailraft.cluster",
+        "gateway/pop3/listing": "import mailraft.gateway.imap",
+        "cluster/backup/create": "import mailraft.cluster.ops",
         "node/consensus/group": "import asyncio",
         "node/mailstore/messages": "from time import monotonic as m",
         "node/mailstore/accounts": "from grpc import aio",
     }
-    node_layers = [f"mailraft.node.{each.parent.name}" for each in ROOT.glob("node/*/__init__.py")]
-    others = ["mailraft.node.server", "mailraft.router.core", "mailraft.sieve"]
-    packages = [*tidy.PACKAGES, *node_layers, *others]
+    layers = [
+        f"mailraft.{package}.{each.stem}"
+        for package in ("node", "gateway", "cluster")
+        for each in (ROOT / package).glob("[a-z]*")
+        if each.suffix == ".py" or (each / "__init__.py").exists()
+    ]
+    packages = [*tidy.PACKAGES, *layers, "mailraft.router.core"]
     for directory in (tmp_path / package.replace(".", "/") for package in packages):
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "__init__.py").touch()

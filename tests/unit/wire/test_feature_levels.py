@@ -214,7 +214,7 @@ def test_finalizing_the_current_level_succeeds() -> None:
     )
     assert choose_level(make_observation(), 0) == feature_levels.LEVEL
     with pytest.raises(errors.FeatureNotEnabledError):
-        choose_level(build_level_1_cluster(5, 5, 5), 5)
+        choose_level(build_level_1_cluster(6, 6, 6), 6)
 
 
 def test_status_reports_levels_and_outdated_nodes() -> None:
