@@ -32,7 +32,9 @@ from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.listeners.group import ListenerGroup
 from mailraft.gateway.listeners.proxy import ProxyPolicy
 from mailraft.gateway.listeners.sockets import ConnectionHandler
+from mailraft.gateway.lmtp.notifications import SuccessNotifier
 from mailraft.gateway.lmtp.server import Lmtp
+from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.managesieve import settings as managesieve_settings
 from mailraft.gateway.managesieve.server import ManageSieveServer
@@ -188,6 +190,8 @@ class Gateway:
             quota_warnings=warnings,
             mail_filter=self._filter,
             mail_log=options.mail_log,
+            default_mailboxes=DefaultMailboxes(self._client) if options.default_mailboxes else None,
+            notifier=SuccessNotifier(self._client, self._outbox),
         )
         policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
         pop3 = Pop3Server(

@@ -57,6 +57,8 @@ WITNESSES = 4
 COLD_STORAGE = 4
 # A restore or a rename can store messages regardless of the quota.
 IGNORE_QUOTA = 5
+# One entry of the queue can hold a redirect to several addresses.
+SHARED_REDIRECTS = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 

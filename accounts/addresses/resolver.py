@@ -104,6 +104,11 @@ class AddressResolver:
         self._index = NameIndex(mail, delimiter=delimiter)
         self.delimiter = self._index.delimiter
 
+    @property
+    def domains(self) -> Sequence[str]:
+        """The domains in which `user@domain` maps to the account `user`."""
+        return self._domains
+
     async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
         """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
         return tuple(await self.resolve(address))

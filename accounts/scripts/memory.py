@@ -1,12 +1,13 @@
-"""The documents in which an account remembers vacation replies, duplicates and rejections."""
+"""The documents in which an account remembers replies, duplicates, redirects and rejections."""
 
 from __future__ import annotations
 
 import hashlib
 from typing import Final
 
+from mailraft.accounts.addresses.syntax import fold
 from mailraft.client import AsyncClient, Consistency, PutDocument
-from mailraft.v1 import account_pb2
+from mailraft.v1 import account_pb2, document_pb2
 from mailraft.wire import limits
 
 VACATION: Final = "sieve/vacation"
@@ -14,6 +15,8 @@ DUPLICATE: Final = "sieve/duplicate"
 REJECTED: Final = "sieve/rejected"
 # A record must outlive its request id, or a late retry would be reported as delivered.
 REJECTION_LIFETIME_MS: Final = limits.REQUEST_ID_WINDOW_MS + 2 * limits.REQUEST_BUCKET_MS
+# The copies of a message that users forward to each other arrive within minutes.
+REDIRECT_LIFETIME_S: Final = 86_400
 LIFETIME_MAX_S: Final = 10 * 366 * 86_400
 
 
@@ -59,6 +62,43 @@ class DeliveryMemory:
             _format_name(collection, key),
             expire_time_ms=round((time_s + min(lifetime_s, LIFETIME_MAX_S)) * 1000),
             if_absent=self.peek(collection, key) is False,
+        )
+
+
+class RedirectRecord:
+    """The addresses to which an account has redirected one message, as a delivery has read them.
+
+    One document holds them all, so that the number of addresses does not fill the collection. It
+    is written on the condition that it has not changed, so concurrent deliveries redirect once.
+    """
+
+    def __init__(self, name: str, document: document_pb2.Document | None) -> None:
+        self._name, self._etag = name, document.etag if document else None
+        self._hashes = document.content.split() if document else []
+
+    @classmethod
+    async def read(cls, client: AsyncClient, account_id: str, message_key: str) -> RedirectRecord:
+        """Return the record of the message that has this key, which is empty for a new one."""
+        name = _format_name(DUPLICATE, f"redirect\0{message_key}")
+        documents = await client.get_documents(account_id, [name], consistency=Consistency.LEASE)
+        return cls(name, documents.get(name))
+
+    def add(self, address: str) -> bool:
+        """Add an address, and return whether it is new."""
+        digest = hashlib.sha256(fold(address).encode()).hexdigest()[:32].encode()
+        if digest in self._hashes:
+            return False
+        self._hashes.append(digest)
+        return True
+
+    def build_change(self, time_s: float) -> PutDocument:
+        """Return the change that stores the record."""
+        return PutDocument(
+            self._name,
+            b"\n".join(self._hashes),
+            expire_time_ms=round((time_s + REDIRECT_LIFETIME_S) * 1000),
+            if_etag=self._etag,
+            if_absent=self._etag is None,
         )
 
 

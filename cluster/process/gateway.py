@@ -18,7 +18,7 @@ from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.process_metrics import MailCertificateCollector
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
-from mailraft.cluster.process.sieve_settings import build_sieve_settings
+from mailraft.cluster.process.sieve_settings import build_sieve_limits, build_sieve_settings
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.tls import CertificateLoadError, ServerTls
 from mailraft.gateway.filtering.global_scripts import (
@@ -33,7 +33,6 @@ from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
-from mailraft.sieve import Limits
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.call_stats import pseudonymize
@@ -186,10 +185,12 @@ def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> Filt
         settings.name,
         global_scripts,
         UTC if settings.sieve_time_zone == "UTC" else ZoneInfo(settings.sieve_time_zone),
-        Limits(max_redirects=settings.sieve_redirects_max),
+        build_sieve_limits(settings),
         build_sieve_settings(settings),
         cache_bytes=settings.sieve_cache_bytes,
         log_name=_choose_pseudonyms(settings, log_key) or str,
+        mailbox_autocreate=settings.lda_mailbox_autocreate,
+        mailbox_autosubscribe=settings.lda_mailbox_autosubscribe,
     )
 
 

@@ -7,8 +7,17 @@ from typing import Literal
 
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings
-from mailraft.sieve import Settings
+from mailraft.sieve import DEFAULT_LIMITS, Limits, Settings
 from mailraft.sieve.scanners import DEFAULT_SPAM_SCANNERS, DEFAULT_VIRUS_SCANNERS, Scanner
+
+
+def build_sieve_limits(settings: GatewaySettings) -> Limits:
+    """Return the limits of scripts. Additional redirects leave room for as many other actions."""
+    additional = max(settings.sieve_redirects_max - DEFAULT_LIMITS.max_redirects, 0)
+    return Limits(
+        max_redirects=settings.sieve_redirects_max,
+        max_actions=DEFAULT_LIMITS.max_actions + additional,
+    )
 
 
 def build_sieve_settings(settings: GatewaySettings) -> Settings:

@@ -76,6 +76,7 @@ class Evaluation:
         self.client = client.for_incarnation(account.account_id, account.incarnation)
         self.mailboxes = AccountMailboxes(self.client, resources.mailboxes, account)
         self.memory = DeliveryMemory(self.client, account)
+        self.options = resources.options
         self.time_s = time.time()
         self.user_script: Script | None = None
         self._resources, self._views = resources, views

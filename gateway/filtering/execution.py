@@ -19,6 +19,7 @@ from mailraft.gateway.common.delivery_steps import (
 )
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
+from mailraft.gateway.filtering.addresses import UserAddresses
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
 from mailraft.gateway.filtering.plan import (
     DUPLICATE,
@@ -58,7 +59,9 @@ class FilteredDelivery:
         outbox: Outbox,
         budget: SpoolBudget,
         action_log: ActionLog,
+        addresses: UserAddresses,
     ) -> None:
+        self._addresses = addresses
         self._message, self._recipient, self._evaluation = message, recipient, evaluation
         self._outbox, self._budget, self._action_log = outbox, budget, action_log
         self._client, self._account = evaluation.client, recipient.local.account
@@ -109,7 +112,12 @@ class FilteredDelivery:
     async def _build_plan(self) -> None:
         while True:
             planner = Planner(
-                self._message, self._recipient, self._evaluation, self._outbox, self._obstacles
+                self._message,
+                self._recipient,
+                self._evaluation,
+                self._outbox,
+                self._obstacles,
+                self._addresses,
             )
             self._plan = planner.plan
             try:

@@ -181,12 +181,14 @@ class AccountMailboxes:
         self._cache.put(self._account, self._known)
         return ref
 
-    async def create(self, action: Store) -> MailboxRef:
-        """Create and subscribe the mailbox of an action, or raise MailboxUnavailableError."""
+    async def create(self, action: Store, *, subscribe: bool = True) -> MailboxRef:
+        """Create the mailbox of an action, or raise MailboxUnavailableError."""
         role = folders.ROLES.get(action.special_use.lower(), MailboxRole.NONE)
         path, cause = normalize_inbox(action.mailbox), "it was deleted at the same time"
         try:
-            await folders.create(self._client, self._account.account_id, path, role, subscribe=True)
+            await folders.create(
+                self._client, self._account.account_id, path, role, subscribe=subscribe
+            )
         except NoError as error:
             cause = error.text[:1].lower() + error.text[1:]
         except (errors.AlreadyExistsError, errors.LimitReachedError, errors.BadFieldError) as error:

@@ -15,7 +15,9 @@ from mailraft.sieve import DEFAULT_LIMITS, Limits, Settings
 class FilterOptions:
     """The global scripts, and the circumstances in which all scripts run.
 
-    `log_name` returns the name under which an account appears in the log.
+    `log_name` returns the name under which an account appears in the log. With
+    `mailbox_autocreate`, `fileinto` creates a missing mailbox even without `:create`, and
+    `mailbox_autosubscribe` says whether that mailbox is subscribed.
     """
 
     hostname: str = "localhost"
@@ -25,3 +27,5 @@ class FilterOptions:
     settings: Settings = field(default_factory=Settings)
     cache_bytes: int = CACHE_BYTES
     log_name: Callable[[str], str] = lambda account_id: account_id
+    mailbox_autocreate: bool = False
+    mailbox_autosubscribe: bool = True

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import cached_property, partial
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, TypeVar
 
-from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER
-from mailraft.accounts.addresses.syntax import MailAddress
 from mailraft.accounts.queue.entries import PREFIX
 from mailraft.accounts.scripts import memory
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import Consistency, PutDocument
 from mailraft.gateway.common.delivery_steps import require_uncommitted
+from mailraft.gateway.common.spool import SpooledMessage
+from mailraft.gateway.filtering.addresses import UserAddresses
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
 from mailraft.gateway.filtering.mailboxes import MailboxRef, MailboxUnavailableError
 from mailraft.gateway.filtering.plan import (
@@ -30,18 +30,25 @@ from mailraft.gateway.filtering.plan import (
 from mailraft.gateway.filtering.scheduler import INLINE_READ_MAX_BYTES
 from mailraft.gateway.mailboxes import flags
 from mailraft.gateway.outgoing import fields
+from mailraft.gateway.outgoing.identity import digest_body, digest_header
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import KIND, NO_RELAY, Outbox
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
-from mailraft.gateway.outgoing.vacation import compose_vacation, derive_reply_key
+from mailraft.gateway.outgoing.vacation import (
+    compose_vacation,
+    derive_reply_key,
+    list_possible_aliases,
+)
 from mailraft.mime.encoded_words import encode_words
 from mailraft.sieve import MarkDuplicate, Redirect, Reject, Result, Store, Vacation
 from mailraft.sieve.errors import quote
 from mailraft.wire import limits
 
 A = TypeVar("A", Redirect, Reject, Vacation)
+T = TypeVar("T")
 
+INLINE_PAYLOADS_MAX_BYTES: Final = 1024 * 1024
 ERROR_FIELD: Final = "X-Sieve-Error"
 ERROR_FIELD_MAX_CHARS: Final = 500
 REASON_MAX_CHARS: Final = 490  # The reply must fit in 512 bytes (RFC 5321 section 4.5.3.1.5).
@@ -86,6 +93,7 @@ class Planner:
         evaluation: Evaluation,
         outbox: Outbox,
         obstacles: Obstacles,
+        addresses: UserAddresses,
     ) -> None:
         self.plan = DeliveryPlan()
         self._message, self._recipient, self._evaluation = message, recipient, evaluation
@@ -94,6 +102,9 @@ class Planner:
         self._copies: dict[object, Copy] = {}
         self._outgoing: list[OutgoingMail] = []
         self._needs_copy = False
+        self._addresses = addresses
+        self._incoming: IncomingMail | None = None
+        self._redirected: memory.RedirectRecord | None = None
 
     async def build(self, result: Result) -> None:
         """Fill in `plan`. Its queue entries must be discarded if this method raises an error."""
@@ -115,6 +126,7 @@ class Planner:
                     self._plan_mark(action)
         if self._needs_copy and not self._copies:
             self._add_copy(Copy(self._recipient.default_mailbox))
+        self._remember_redirects()
         await self._enqueue_outgoing()
         await self._finish()
 
@@ -199,12 +211,14 @@ class Planner:
         guess = mailboxes.guess(action) if is_only_store else None
         if mailbox := guess or await mailboxes.find(action):
             return mailbox
-        if not action.create:
+        options = self._evaluation.options
+        if not action.create and not options.mailbox_autocreate:
             self._fail(f"the mailbox {quote(action.mailbox)} does not exist")
             return default
         await require_uncommitted(self._client, self._account.account_id, self._message.request_id)
         try:
-            return await mailboxes.create(action)
+            subscribe = action.create or options.mailbox_autosubscribe
+            return await mailboxes.create(action, subscribe=subscribe)
         except MailboxUnavailableError as error:
             self._fail(f"the mailbox {quote(action.mailbox)} cannot be created: {error}")
             return default
@@ -220,27 +234,22 @@ class Planner:
         change = evaluation.memory.build_change(collection, key, evaluation.time_s, lifetime_s)
         self.plan.documents.append(change)
 
-    @cached_property
-    def _incoming(self) -> IncomingMail:
-        local, message = self._recipient.local, self._message
-        final = MailAddress.parse(local.final_address)
-        user = DEFAULT_DELIMITER.strip(final)
-        addresses = (local.account.account_id, user.to_unquoted(), local.final_address)
-        return IncomingMail(
-            message.sender,
-            # The members of a group must not answer in the name of the group.
-            local.final_address if self._recipient.is_shared else local.original_address,
-            message.header,
-            message.request_id,
-            self._evaluation.time_s,
-            tuple(dict.fromkeys(each for each in addresses if MailAddress.parse(each).domain)),
-        )
+    async def _load_incoming(self) -> IncomingMail:
+        if self._incoming is None:
+            message, time_s = self._message, self._evaluation.time_s
+            incoming = IncomingMail(message.sender, "", message.header, message.request_id, time_s)
+            self._incoming = await self._addresses.complete(incoming)
+        return self._incoming
 
     async def _compose(
         self, compose: Callable[[A, IncomingMail, OutgoingPolicy], OutgoingMail], action: A
     ) -> OutgoingMail:
-        work = partial(compose, action, self._incoming, self._outbox.policy)
-        if len(self._message.header) <= INLINE_READ_MAX_BYTES:
+        work = partial(compose, action, await self._load_incoming(), self._outbox.policy)
+        return await self._run(work, len(self._message.header))
+
+    async def _run(self, work: Callable[[], T], size_bytes: int) -> T:
+        """Call a function that reads `size_bytes` of the message, in a worker if that is much."""
+        if size_bytes <= INLINE_READ_MAX_BYTES:
             return work()
         return await self._evaluation.run_in_worker(work)
 
@@ -250,17 +259,45 @@ class Planner:
         return self._obstacles.find(QUEUE_COLLECTION, *collections)
 
     async def _plan_redirect(self, action: Redirect) -> None:
-        cause = self._find_sending_obstacle()
-        if not cause:
-            try:
-                self._outgoing.append(await self._compose(compose_redirect, action))
-            except NotSentError as error:
-                cause = str(error)
-        if cause:
-            self._fail(f"the message was not redirected: {cause}")
+        try:
+            if obstacle := self._find_sending_obstacle():
+                raise NotSentError(obstacle)
+            record = await self._read_redirect_record()
+            mail = await self._compose(compose_redirect, action)
+        except NotSentError as error:
+            self._fail(f"the message was not redirected: {error}")
+            self._needs_copy = True
+            return
+        if record.add(mail.recipient):
+            self._outgoing.append(mail)
+        else:
+            cause = "the message has already been redirected to this address"
+            self.plan.actions.append(ActionRecord("redirect_suppressed", cause))
+            # Two users who receive a message and redirect it to each other would both drop it.
             self._needs_copy = True
 
+    async def _read_redirect_record(self) -> memory.RedirectRecord:
+        if self._redirected is None:
+            incoming, body = await self._load_incoming(), SpooledMessage(self._message.get_body())
+            header_digest, body_digest = await self._run(
+                lambda: (digest_header(incoming), digest_body(body)), len(self._message.content)
+            )
+            self._incoming = replace(incoming, header_digest=header_digest)
+            account_id, key = self._account.account_id, header_digest + body_digest
+            self._redirected = await memory.RedirectRecord.read(self._client, account_id, key)
+        return self._redirected
+
+    def _remember_redirects(self) -> None:
+        # A full collection must not stop forwarding. The detection of loops still applies.
+        if self._redirected is None or self._obstacles.find(memory.DUPLICATE):
+            return
+        if any(each.action == "redirect" for each in self._outgoing):
+            self.plan.documents.append(self._redirected.build_change(self._evaluation.time_s))
+
     async def _plan_vacation(self, action: Vacation) -> None:
+        incoming = await self._load_incoming()
+        named = await self._run(partial(list_possible_aliases, incoming), len(incoming.header))
+        self._incoming = await self._addresses.add_aliases(incoming, named)
         try:
             reply = await self._compose(compose_vacation, action)
         except NotSentError as error:
@@ -306,7 +343,10 @@ class Planner:
 
     async def _enqueue_outgoing(self) -> None:
         account, message = self._account, self._message
-        for mail in self._outgoing:
+        groups = await self._outbox.group(self._client, self._outgoing)
+        # The payloads that are not staged must fit into the one write of the delivery.
+        may_inline = len(groups) * len(message.content) <= INLINE_PAYLOADS_MAX_BYTES
+        for mail, *others in groups:
             is_redirect = mail.action == "redirect"
             entry = await self._outbox.prepare(
                 account.account_id,
@@ -314,10 +354,13 @@ class Planner:
                 mail,
                 body=message.get_body() if is_redirect else (),
                 return_path=message.sender if is_redirect and not self._copies else None,
+                more_recipients=[each.recipient for each in others],
+                may_inline=may_inline or not is_redirect,
             )
             self.plan.queue_entries.append(entry)
             self.plan.documents += entry.changes
-            self.plan.actions.append(ActionRecord(mail.action, f"queued as {entry.ref.entry_id}"))
+            record = ActionRecord(mail.action, f"queued as {entry.ref.entry_id}")
+            self.plan.actions += [record] * (1 + len(others))
 
 
 def _is_storable(flag: str) -> bool:

@@ -10,6 +10,7 @@ from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
+from mailraft.gateway.filtering.addresses import UserAddresses
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
 from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.options import FilterOptions
@@ -50,13 +51,15 @@ class MailFilter:
             return True
         return current.files_spam and message.may_be_spam
 
-    def begin(self, message: ReceivedMessage, recipient: FilterRecipient) -> FilteredDelivery:
+    def begin(
+        self, message: ReceivedMessage, recipient: FilterRecipient, addresses: UserAddresses
+    ) -> FilteredDelivery:
         """Return the delivery of a message to one recipient, which has not started yet."""
         evaluation = Evaluation(
             self._client, self._resources, message.views, message.sender, recipient
         )
         return FilteredDelivery(
-            message, recipient, evaluation, self._outbox, self._budget, self._action_log
+            message, recipient, evaluation, self._outbox, self._budget, self._action_log, addresses
         )
 
     async def reload_if_changed(self) -> None:

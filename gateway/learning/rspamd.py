@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, Literal
@@ -18,6 +19,12 @@ _RESPONSE_MAX_BYTES: Final = 1024
 _STRAY_BODY: Final = "Data after `Connection: close`"
 # Any other client error concerns the URL or the password, and so all lessons.
 _MESSAGE_ERRORS: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+# rspamd replies with 404 both for a message that it does not want, and for a configuration in which
+# it cannot learn at all. Only these texts are known to concern the message.
+_DECLINED = re.compile(
+    r"learn conditions denied|contains (?:less|more) tokens|is skipped for|passthrough result"
+)
+_NO_CLASSIFIER = re.compile(r"no classifiers|cannot find (?:classifier|statfile)|backend")
 
 LearningResult = Literal["learned", "already_learned", "declined"]
 
@@ -108,12 +115,15 @@ def _interpret(status: int, reason: str, body: bytes) -> tuple[LearningResult, s
         return "learned", detail
     if status == HTTPStatus.ALREADY_REPORTED or "already learned" in detail:
         return "already_learned", detail
-    # rspamd also uses 404 to decline a message, but its response to a wrong path is not JSON.
-    is_declined = status == HTTPStatus.NOT_FOUND and "error" in members
+    is_declined = status == HTTPStatus.NOT_FOUND and _DECLINED.search(detail)
     if is_declined or status == HTTPStatus.NO_CONTENT or status in _MESSAGE_ERRORS:
         return "declined", detail
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
         raise TemporaryError(f"rspamd has responded with {detail}")
+    if status == HTTPStatus.NOT_FOUND and "error" in members:  # A wrong path gets no JSON.
+        failure = f"rspamd has responded with {detail}; check its classifiers and their back end"
+        # An unknown cause may still be this message, which must not slow down the other lessons.
+        raise (ServiceDownError if _NO_CLASSIFIER.search(detail) else TemporaryError)(failure)
     raise ServiceDownError(
         f"rspamd has responded with {detail}; check rspamd_url and rspamd_password_file"
     )

@@ -11,11 +11,11 @@ import asyncio
 import hashlib
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from mailraft.accounts.addresses.resolver import DeliveryTarget, LocalRecipient
+from mailraft.accounts.addresses.resolver import AddressResolver, DeliveryTarget, LocalRecipient
 from mailraft.accounts.scripts.memory import find_rejection
 from mailraft.client import AsyncClient, Recipient, RecipientReceipt
 from mailraft.client.ids import derive_id_from_digest
@@ -28,12 +28,14 @@ from mailraft.gateway.common.delivery_steps import (
     upload_message,
 )
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
+from mailraft.gateway.filtering.addresses import RecipientAddresses, UserAddresses
 from mailraft.gateway.filtering.evaluation import FilterRecipient
 from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.mailboxes import INBOX
 from mailraft.gateway.filtering.plan import DUPLICATE, Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.lmtp.extension import find_extension_mailbox
+from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.wire import errors, limits
 
 CONCURRENT_RECIPIENTS_MAX: Final = 8
@@ -47,45 +49,56 @@ class Deliverer:
     """Stores the messages of one gateway. Without a filter, no Sieve script runs."""
 
     def __init__(
-        self, client: AsyncClient, budget: SpoolBudget, mail_filter: MailFilter | None
+        self,
+        client: AsyncClient,
+        resolver: AddressResolver,
+        budget: SpoolBudget,
+        mail_filter: MailFilter | None,
+        default_mailboxes: DefaultMailboxes | None,
     ) -> None:
         self.client, self.budget, self.mail_filter = client, budget, mail_filter
+        self._resolver, self.default_mailboxes = resolver, default_mailboxes
 
     async def deliver(
         self,
-        sender: str,
-        trace_fields: bytes,
-        data: SpoolExtent,
+        messages: Mapping[str, ReceivedMessage],
         recipients: Mapping[DeliveryTarget, LocalRecipient],
-        shared: Container[DeliveryTarget] = (),
-        *,
-        time_s: float | None,
-        queue_id: str,
+        shared: Container[DeliveryTarget],
+        originals: Mapping[DeliveryTarget, str],
     ) -> dict[DeliveryTarget, DeliveryResult]:
-        """Deliver a message, which consists of `trace_fields` and `data`, to each destination.
+        """Deliver a message, and return the result for each destination.
 
-        Each account must still have the incarnation that `recipients` records. `shared` holds the
-        destinations whose LMTP reply also covers other destinations. `time_s` is a timestamp that
-        is the same in every retry, if the message has one. Return each destination's result.
+        `messages` holds the message under the request id of each address extension. Each account
+        must still have the incarnation that `recipients` records. `shared` holds the destinations
+        whose LMTP reply also covers other destinations, and `originals` their ORCPT parameters.
         """
         by_extension: defaultdict[str, dict[str, LocalRecipient]] = defaultdict(dict)
         for destination, recipient in recipients.items():
             by_extension[destination.mailbox][destination.account_id] = recipient
-        # Version 0.4.0 derives its ids from the same bytes, so a retry can span an upgrade.
-        return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
-        identity = SpooledMessage([return_path, data])
-        if len(identity) > limits.CHUNK_BYTES:
-            digest = await asyncio.to_thread(_sha256, identity)
-        else:
-            digest = _sha256(identity)
+        addresses = RecipientAddresses(self._resolver, originals)
         results: dict[DeliveryTarget, DeliveryResult] = {}
         for extension, accounts in by_extension.items():
-            request_id = derive_id_from_digest(digest, time_s, extension)
-            message = ReceivedMessage(sender, trace_fields, data, request_id, queue_id)
-            by_account = await _Delivery(self, message, extension, accounts, shared).run()
-            for account_id, result in by_account.items():
+            delivery = _Delivery(self, messages[extension], extension, accounts, shared, addresses)
+            for account_id, result in (await delivery.run()).items():
                 results[DeliveryTarget(account_id, extension)] = result
         return results
+
+
+async def identify_message(
+    sender: str, data: SpoolExtent, time_s: float | None, extensions: Iterable[str]
+) -> list[tuple[str, bytes]]:
+    """Return each address extension with the request id under which the message is stored for it.
+
+    `time_s` is a timestamp that is the same in every retry, if the message has one.
+    """
+    # Version 0.4.0 derives its ids from the same bytes, so a retry can span an upgrade.
+    return_path = b"Return-Path: <%b>\r\n" % sender.encode(errors="surrogateescape")
+    identity = SpooledMessage([return_path, data])
+    if len(identity) > limits.CHUNK_BYTES:
+        digest = await asyncio.to_thread(_sha256, identity)
+    else:
+        digest = _sha256(identity)
+    return [(each, derive_id_from_digest(digest, time_s, each)) for each in set(extensions)]
 
 
 def _sha256(message: SpooledMessage) -> bytes:
@@ -105,7 +118,9 @@ class _Delivery:
         extension: str,
         recipients: dict[str, LocalRecipient],
         shared: Container[DeliveryTarget],
+        addresses: RecipientAddresses,
     ) -> None:
+        self._addresses, self._default_mailboxes = addresses, deliverer.default_mailboxes
         self._client, self._budget = deliverer.client, deliverer.budget
         self._filter, self._message = deliverer.mail_filter, message
         self._extension, self._recipients, self._shared = extension, recipients, shared
@@ -166,10 +181,20 @@ class _Delivery:
         if not local.account.incarnation:  # Only a login back end knows this user so far.
             account = await provide_account(self._client, account_id)
             local = self._recipients[account_id] = local._replace(account=account)
+        is_filtered = self._filter is not None and self._filter.applies_to(
+            local.account, self._message
+        )
+        if self._default_mailboxes is not None and (is_filtered or self._extension):
+            await self._default_mailboxes.provide(local.account)
         mailbox = await find_extension_mailbox(self._client, account_id, self._extension)
-        if self._filter is not None and self._filter.applies_to(local.account, self._message):
-            is_shared = DeliveryTarget(account_id, self._extension) in self._shared
-            filtered = self._filter.begin(self._message, FilterRecipient(local, mailbox, is_shared))
+        if self._filter is not None and is_filtered:
+            target = DeliveryTarget(account_id, self._extension)
+            local = await self._addresses.apply_original(target, local)
+            filtered = self._filter.begin(
+                self._message,
+                FilterRecipient(local, mailbox, target in self._shared),
+                UserAddresses(self._addresses, local, self._extension),
+            )
             if recipient := await filtered.prepare():
                 self._inline.append(recipient)
                 self._filtered[account_id] = filtered

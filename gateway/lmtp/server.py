@@ -30,11 +30,12 @@ from mailraft.gateway.common.stream import (
     ProtocolStream,
 )
 from mailraft.gateway.common.trace_fields import format_trace_fields
-from mailraft.gateway.filtering.plan import Disposition, Rejection
+from mailraft.gateway.filtering.plan import Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
-from mailraft.gateway.lmtp.delivery import Deliverer, DeliveryResult
-from mailraft.gateway.lmtp.envelope import parse_path
+from mailraft.gateway.lmtp.delivery import Deliverer, DeliveryResult, identify_message
+from mailraft.gateway.lmtp.envelope import EnvelopePath, parse_path
 from mailraft.gateway.lmtp.header import QUEUE_ID_PATTERN, ReceivedHeader
+from mailraft.gateway.lmtp.notifications import SuccessNotifier
 from mailraft.gateway.lmtp.replies import (
     DELIVERED,
     REPLY_MAX_BYTES,
@@ -44,6 +45,7 @@ from mailraft.gateway.lmtp.replies import (
     classify_reply,
     error_to_reply,
 )
+from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
 from mailraft.gateway.quota.warning_mail import QuotaWarnings
 from mailraft.wire import errors, limits
@@ -67,7 +69,8 @@ class _MailTransaction:
 
     message: LoggedMessage
     spool: Spool
-    recipients: list[tuple[str, Mapping[DeliveryTarget, LocalRecipient]]] = field(
+    envelope_id: str = ""
+    recipients: list[tuple[EnvelopePath, Mapping[DeliveryTarget, LocalRecipient]]] = field(
         default_factory=list
     )
     chunking: bool = False  # Whether BDAT has been used.
@@ -108,10 +111,13 @@ class Lmtp:
         quota_warnings: QuotaWarnings | None = None,
         mail_filter: MailFilter | None = None,
         mail_log: MailLog | None = None,
+        default_mailboxes: DefaultMailboxes | None = None,
+        notifier: SuccessNotifier | None = None,
     ) -> None:
         self.addresses, self.name = addresses, name
         self.budget = budget
-        self._deliverer = Deliverer(mail, budget, mail_filter)
+        self._deliverer = Deliverer(mail, addresses, budget, mail_filter, default_mailboxes)
+        self._notifier = notifier
         self._metrics = metrics or GatewayMetrics()
         self._quota_warnings = quota_warnings
         self._mail_log = mail_log or MailLog()
@@ -141,33 +147,42 @@ class Lmtp:
         message = LoggedMessage(
             transaction.message.id, sender, queue_id, header.message_id, len(data)
         )
-        fields = format_trace_fields(sender, [address for address, _ in recipients])
+        fields = format_trace_fields(sender, [path.address for path, _ in recipients])
         if transaction.rejection or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
             reply = transaction.rejection or TOO_LARGE
-            return [self.refuse(message, address, reply) for address, _ in recipients]
+            return [self.refuse(message, path.address, reply) for path, _ in recipients]
         # If a name was reused between two RCPT commands, the first incarnation defers both.
         local = dict(
             each for _, destinations in reversed(recipients) for each in destinations.items()
         )
         shared = {each for _, group in recipients if len(group) > 1 for each in group}
-        results = await self._deliverer.deliver(
-            sender,
-            fields,
-            data,
-            local,
-            shared,
-            time_s=header.find_stable_time_s(),
-            queue_id=queue_id,
-        )
+        originals = {
+            each: path.original_recipient for path, group in reversed(recipients) for each in group
+        }
+        time_s, extensions = header.find_stable_time_s(), (each.mailbox for each in local)
+        messages = {
+            extension: ReceivedMessage(sender, fields, data, request_id, queue_id)
+            for extension, request_id in await identify_message(sender, data, time_s, extensions)
+        }
+        results = await self._deliverer.deliver(messages, local, shared, originals)
         replies, pacer = [], Pacer()
-        for address, destinations in recipients:
+        for path, destinations in recipients:
             failures = []
             for each in destinations:
-                reply = self._report(message, address, each.account_id, results[each])
+                reply = self._report(message, path.address, each.account_id, results[each])
                 # One member of an alias cannot reject the message for the others.
                 if reply and (len(destinations) == 1 or not isinstance(results[each], Rejection)):
                     failures.append(reply)
                 await pacer.checkpoint()
+            if path.notify_success and sender and not failures and self._notifier is not None:
+                # Every attempt must choose the same account, which remembers the request id.
+                first = min(destinations)
+                try:
+                    await self._notifier.notify(
+                        messages[first.mailbox], transaction.envelope_id, path, local[first]
+                    )
+                except errors.MailraftError as error:
+                    failures.append(error_to_reply(error))
             # A temporary failure takes precedence over a permanent one, because the retry skips
             # the accounts that succeeded.
             replies.append(self._finalize_reply(message, min(failures, default=DELIVERED)))
@@ -260,7 +275,7 @@ class _LmtpSession:
         self._greeted = True
         self.end_transaction()
         extensions = ("PIPELINING", "ENHANCEDSTATUSCODES", "8BITMIME", "SMTPUTF8", "CHUNKING")
-        lines = (f"250-{each}" for each in (self._lmtp.name, *extensions, "XFORWARD IDENT"))
+        lines = (f"250-{each}" for each in (self._lmtp.name, *extensions, "DSN", "XFORWARD IDENT"))
         await self._reply(*lines, f"250 SIZE {limits.UPLOAD_MAX_BYTES}")
 
     async def _handle_xforward(self, arguments: str) -> None:
@@ -286,7 +301,9 @@ class _LmtpSession:
             if path.size_bytes > limits.UPLOAD_MAX_BYTES:
                 await self._reply(self._lmtp.refuse(message, "", TOO_LARGE))
                 return
-            self._transaction = _MailTransaction(message, self._lmtp.budget.open())
+            self._transaction = _MailTransaction(
+                message, self._lmtp.budget.open(), path.envelope_id
+            )
             await self._reply("250 2.1.0 ok")
 
     async def _handle_rcpt(self, arguments: str) -> None:
@@ -300,27 +317,27 @@ class _LmtpSession:
             await self._reject("501 5.5.4 syntax: RCPT TO:<address>")
         elif len(transaction.recipients) >= RECIPIENTS_MAX:
             await self._reply("452 4.5.3 too many recipients")
-        elif rejection := await self._add_recipient(transaction, path.address):
+        elif rejection := await self._add_recipient(transaction, path):
             await self._reply(self._lmtp.refuse(transaction.message, path.address, rejection))
         else:
             await self._reply("250 2.1.5 ok")
 
-    async def _add_recipient(self, transaction: _MailTransaction, address: str) -> str:
+    async def _add_recipient(self, transaction: _MailTransaction, path: EnvelopePath) -> str:
         """Add a recipient to the transaction.
 
         Return the rejection reply, or "" if it is accepted.
         """
-        if _INVALID_UTF8.search(address):
+        if _INVALID_UTF8.search(path.address):
             return UNKNOWN_USER
         try:
-            destinations = await self._lmtp.addresses.resolve(address)
+            destinations = await self._lmtp.addresses.resolve(path.address)
         except ExternalTargetError as error:
             return f"451 4.3.5 the MTA has to expand this alias: {error}"
         except errors.MailraftError as error:
             return error_to_reply(error)
         if not destinations:
             return UNKNOWN_USER
-        transaction.recipients.append((address, destinations))
+        transaction.recipients.append((path, destinations))
         return ""
 
     async def _handle_data(self, _: str) -> None:

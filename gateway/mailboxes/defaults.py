@@ -1,4 +1,4 @@
-"""The special-use mailboxes that an account gets at its first IMAP login."""
+"""The special-use mailboxes that an account gets at its first IMAP login or filtered delivery."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from cachetools import LRUCache
+
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, MailboxRole, MailraftError, errors
 from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.mailboxes import attributes, folders, names
 from mailraft.gateway.mailboxes.imap_errors import NoError
-from mailraft.v1 import mailbox_pb2
+from mailraft.v1 import account_pb2, mailbox_pb2
 from mailraft.wire import limits
 
 DEFAULT_MAILBOXES = {
@@ -22,6 +24,7 @@ DEFAULT_MAILBOXES = {
     MailboxRole.ARCHIVE: "Archive",
 }
 _TIMEOUT_S = 10.0
+_ACCOUNTS_CACHED_MAX = 100_000
 log = logging.getLogger(__name__)
 
 
@@ -35,6 +38,28 @@ async def create_default_mailboxes(mail: AsyncClient, account: str) -> None:
             await _provision(mail, account)
     except (MailraftError, NoError, TimeoutError) as error:
         log.warning("cannot create the default mailboxes of an account: %r", error)
+
+
+class DefaultMailboxes:
+    """Creates the default mailboxes for a delivery that may need one before the first login."""
+
+    def __init__(self, mail: AsyncClient) -> None:
+        self._client = mail
+        self._provided: LRUCache[tuple[str, str], bool] = LRUCache(_ACCOUNTS_CACHED_MAX)
+
+    async def provide(self, account: account_pb2.Account) -> None:
+        """Create the default mailboxes, unless a login or a delivery has done so.
+
+        Raises MailraftError, because a delivery without them would file the message elsewhere.
+        """
+        key = account.account_id, account.incarnation
+        if self._provided.get(key):
+            return
+        try:
+            await _provision(self._client.for_incarnation(*key), account.account_id)
+        except NoError as error:
+            raise errors.AbortedError(f"cannot create the default mailboxes: {error}") from error
+        self._provided[key] = True
 
 
 def _is_pending(inbox: mailbox_pb2.Mailbox) -> bool:

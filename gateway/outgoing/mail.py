@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, Literal
 
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.accounts.addresses.syntax import (
     MailAddress,
     ascii_domain,
@@ -18,7 +19,7 @@ from mailraft.mime.raw_fields import locate_fields
 # RFC 5321 section 4.5.3.1 allows 256 bytes, but SRS and VERP addresses can be longer.
 ADDRESS_MAX_BYTES: Final = 512
 
-OutgoingAction = Literal["redirect", "vacation", "reject"]
+OutgoingAction = Literal["redirect", "vacation", "reject", "dsn"]
 
 
 class NotSentError(Exception):
@@ -56,7 +57,10 @@ class IncomingMail:
     `sender` and `recipient` are the envelope addresses without angle brackets. `header` is the
     header of the message. `delivery_id` must be the same in every retry of the delivery, because
     the Message-ID of outgoing mail is derived from it. `user_addresses` are further addresses of
-    the user, with the primary address first.
+    the user, with the primary address first. `aliases` are the user's own aliases among the
+    addresses of the message, or None if they are not known, in which case `recipient` counts as
+    one. `other_users` holds the folded addresses of the message that belong to other accounts.
+    `header_digest` is the hash by which later recipients recognize copies of the message.
     """
 
     sender: str
@@ -65,6 +69,10 @@ class IncomingMail:
     delivery_id: bytes
     time_s: float
     user_addresses: tuple[str, ...] = ()
+    aliases: tuple[str, ...] | None = None
+    other_users: frozenset[str] = frozenset()
+    delimiter: RecipientDelimiter = DEFAULT_DELIMITER
+    header_digest: str = ""
 
     @cached_property
     def _fields(self) -> dict[str, list[bytes]]:

@@ -5,25 +5,36 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Final
 
 from mailraft.accounts.addresses.syntax import MailAddress
 from mailraft.accounts.queue.entries import CHUNK_BYTES, Entry
 from mailraft.accounts.retry import write_once
-from mailraft.client import DocumentChange, NewMessage
+from mailraft.client import AsyncClient, DocumentChange, NewMessage
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.outgoing.fields import format_field, remove_controls
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
 from mailraft.gateway.queue.claim import Claim
-from mailraft.gateway.queue.handler import Completion, QueuePolicy
+from mailraft.gateway.queue.handler import (
+    Completion,
+    PermanentError,
+    QueuePolicy,
+    ServiceDownError,
+    TemporaryError,
+)
 from mailraft.gateway.queue.service import PreparedEntry, WorkQueue
 from mailraft.mime.encoded_words import encode_words
+from mailraft.wire import feature_levels
 
 KIND: Final = "smtp"
 FAILURE_FIELD: Final = "X-Sieve-Redirect-Failed"
 NO_RELAY: Final = "no SMTP relay is configured (the gateway setting smtp_relay)"
+# Above this number, the redirects of a message share an entry, so that it is stored only once.
+SEPARATE_REDIRECTS_MAX: Final = 8
+_FAILURES_MAX_CHARS: Final = 2_000
 
 # A listener receives the claim and a sentence for the user. It must not raise an exception.
 FailureListener = Callable[[Claim, str], Awaitable[None]]
@@ -54,6 +65,21 @@ class Outbox:
         """Whether this gateway can send mail."""
         return self._relay is not None
 
+    async def group(
+        self, client: AsyncClient, mails: Sequence[OutgoingMail]
+    ) -> list[list[OutgoingMail]]:
+        """Divide the outgoing mail of a delivery into the groups that share a queue entry."""
+        if (
+            sum(each.action == "redirect" for each in mails) <= SEPARATE_REDIRECTS_MAX
+            or (await client.cluster_map()).feature_level < feature_levels.SHARED_REDIRECTS
+        ):
+            return [[each] for each in mails]
+        groups: dict[OutgoingMail, list[OutgoingMail]] = {}
+        for each in mails:
+            key = replace(each, recipient="") if each.action == "redirect" else each
+            groups.setdefault(key, []).append(each)
+        return list(groups.values())
+
     async def prepare(
         self,
         account_id: str,
@@ -62,12 +88,15 @@ class Outbox:
         *,
         body: Iterable[bytes | SpoolExtent] = (),
         return_path: str | None = None,
+        more_recipients: Sequence[str] = (),
+        may_inline: bool = True,
     ) -> PreparedEntry:
         """Return the queue entry for a message, which the caller commits as WorkQueue describes.
 
         `body` is the body of a redirected message. If the delivery stores no copy of that message,
         the caller must pass its envelope sender as `return_path`, and the message is then stored in
-        the INBOX if it cannot be sent. Raises NotSentError if there is no relay.
+        the INBOX if it cannot be sent. `more_recipients` also receive the message, each in an SMTP
+        transaction of its own. Raises NotSentError if there is no relay.
         """
         if self._relay is None:
             raise NotSentError(NO_RELAY)
@@ -78,47 +107,85 @@ class Outbox:
             "recipient": mail.recipient,
             "message_id": mail.message_id,
         }
+        if more_recipients:
+            # Without the attribute `recipient`, a gateway of version 0.5.0 defers the entry instead
+            # of sending it to one address and removing it.
+            attributes["recipients"] = "\n".join([attributes.pop("recipient"), *more_recipients])
         if await _has_8bit_data(payload):
             attributes["8bit"] = "yes"
-        if _needs_smtputf8(mail):
+        if _needs_smtputf8(replace(mail, recipient="") if more_recipients else mail):
             attributes["smtputf8"] = "yes"
         if return_path is not None:
             attributes["return_path"] = return_path
-        return await self.queue.prepare(account_id, incarnation, KIND, attributes, payload)
+        return await self.queue.prepare(
+            account_id, incarnation, KIND, attributes, payload, may_inline=may_inline
+        )
 
     def describe(self, entry: Entry) -> str:
         """Return the action of an entry and the domain of its recipient, for the log."""
-        domain = MailAddress.parse(entry.attributes.get("recipient", "")).domain
+        domain = MailAddress.parse(next(iter(list_recipients(entry)), "")).domain
         return f"action={entry.attributes.get('action')}, domain={domain}"
 
     async def handle(self, claim: Claim) -> Completion:
         """Submit a queued message to the relay."""
+        if "recipients" in claim.entry.attributes:
+            return await self._submit_to_each(claim)
+        return Completion(await self._submit(claim, claim.entry.attributes["recipient"]))
+
+    async def _submit_to_each(self, claim: Claim) -> Completion:
+        """Submit a shared entry to its remaining recipients, and store the progress after each."""
+        attributes, deferral, reply = claim.entry.attributes, None, ""
+        for recipient in list_recipients(claim.entry):
+            remaining = [each for each in list_recipients(claim.entry) if each != recipient]
+            try:
+                reply = await self._submit(claim, recipient)
+            except ServiceDownError:
+                raise
+            except TemporaryError as error:
+                # An attempt that times out must not begin with the same slow recipients again.
+                deferral, remaining = error, [*remaining, recipient]
+            except PermanentError as error:
+                failures = f"{attributes.get('failures', '')}<{recipient}>: {error}; "
+                attributes["failures"] = failures[:_FAILURES_MAX_CHARS]
+            attributes["recipients"] = "\n".join(remaining)
+            await claim.renew()
+        if deferral is not None:
+            raise deferral
+        if "failures" in attributes:
+            raise PermanentError("the relay has refused some recipients")
+        return Completion(reply)
+
+    async def _submit(self, claim: Claim, recipient: str) -> str:
         assert self._relay is not None
         attributes = claim.entry.attributes
         envelope = SmtpEnvelope(
             attributes["sender"],
-            attributes["recipient"],
+            recipient,
             claim.entry.size_bytes,
             is_8bit="8bit" in attributes,
-            needs_smtputf8="smtputf8" in attributes,
+            needs_smtputf8="smtputf8" in attributes or not recipient.isascii(),
         )
         async with aclosing(claim.read_chunks()) as chunks:
-            reply = await self._relay.submit(self.policy.hostname, envelope, chunks, claim.check)
-        return Completion(reply)
+            return await self._relay.submit(self.policy.hostname, envelope, chunks, claim.check)
 
     async def abandon(self, claim: Claim, reason: str) -> str:
         """Store a redirected message in the INBOX if the queue holds its only copy."""
         attributes = claim.entry.attributes
-        action, recipient = attributes.get("action"), attributes.get("recipient")
+        action, failures = attributes.get("action"), attributes.get("failures", "")
+        pending = ", ".join(f"<{each}>" for each in list_recipients(claim.entry))
+        pending = pending[:_FAILURES_MAX_CHARS]
         if holds_only_copy(claim.entry):
-            await self._store_in_inbox(claim, f"<{recipient}>: {reason}")
+            await self._store_in_inbox(
+                claim, failures + (f"{pending}: {reason}" if pending else reason)
+            )
             result = "the message was stored in the INBOX"
         elif action == "redirect":
             result = "the account has its own copy of the message"
         else:
             result = "the reply was discarded"
         if self.on_failure is not None:
-            await self.on_failure(claim, f"{action} to <{recipient}> failed: {reason}; {result}")
+            subject = f"{action} to {pending}" if pending else action
+            await self.on_failure(claim, f"{subject} failed: {reason}; {failures}{result}")
         return result
 
     async def _store_in_inbox(self, claim: Claim, failure: str) -> None:
@@ -137,6 +204,12 @@ class Outbox:
             await write_once(client.append, account_id, messages, documents=removal)
 
         await claim.remove(append)
+
+
+def list_recipients(entry: Entry) -> list[str]:
+    """Return the addresses to which an entry has not been sent yet."""
+    text = entry.attributes.get("recipients", entry.attributes.get("recipient", ""))
+    return [each for each in text.split("\n") if each]
 
 
 def holds_only_copy(entry: Entry) -> bool:

@@ -6,6 +6,7 @@ from typing import Final
 
 from mailraft.accounts.addresses.syntax import fold
 from mailraft.gateway.outgoing.fields import find_message_id, format_field
+from mailraft.gateway.outgoing.identity import DIGEST_FIELD, needs_digest_field
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
     NotSentError,
@@ -42,6 +43,8 @@ def compose_redirect(
     if not incoming.get_values("message-id"):
         message_id = incoming.derive_message_id(policy, "redirect")
         added += format_field("Message-ID", message_id)
+    if incoming.header_digest and needs_digest_field(incoming, header):
+        added += format_field(DIGEST_FIELD, incoming.header_digest)
     sender = _choose_sender(incoming, policy, user_address)
     return OutgoingMail("redirect", sender, recipient, message_id, added + _remove_trace(header))
 

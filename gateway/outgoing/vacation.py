@@ -53,8 +53,9 @@ def compose_vacation(
     action: Vacation, incoming: IncomingMail, policy: OutgoingPolicy
 ) -> OutgoingMail:
     """Return the reply to a message. Raises NotSentError if the message must not be answered."""
-    own = (incoming.recipient, *action.addresses, *incoming.user_addresses)
-    _check_sender(incoming.sender, own)
+    aliases = (incoming.recipient,) if incoming.aliases is None else incoming.aliases
+    own = (*aliases, *action.addresses, *incoming.user_addresses)
+    _check_sender(incoming, own)
     _check_header(incoming)
     addressed = _find_addressed(incoming, own)
     if addressed is None and policy.vacation_check_recipient:
@@ -74,15 +75,24 @@ def compose_vacation(
     return OutgoingMail("vacation", sender, recipient, message_id, b"".join(content))
 
 
-def _fold_base(address: str) -> tuple[str, str]:
-    """Return the canonical local part of an address without its extension, and its domain."""
-    return DEFAULT_DELIMITER.fold_user(address), MailAddress.parse(fold(address)).domain
+def list_possible_aliases(incoming: IncomingMail) -> list[str]:
+    """Return the addresses of a message that matter for a reply if they are the user's own."""
+    recipients = (address for _, address in _read_mailboxes(incoming, _RECIPIENT_FIELDS))
+    return [incoming.sender, *recipients]
 
 
-def _check_sender(sender: str, own: Iterable[str]) -> None:
+def _find_own(incoming: IncomingMail, addresses: Iterable[str], own: Iterable[str]) -> str | None:
+    """Return the first of the user's addresses that is among `addresses`, with any extension."""
+    named = set(map(fold, addresses)) - incoming.other_users
+    named |= {incoming.delimiter.strip(MailAddress.parse(each)).to_unquoted() for each in named}
+    return next((each for each in own if fold(each) in named), None)
+
+
+def _check_sender(incoming: IncomingMail, own: Iterable[str]) -> None:
+    sender = incoming.sender
     if not sender:
         raise NotSentError("the envelope sender is null")
-    if _fold_base(sender) in map(_fold_base, own):
+    if _find_own(incoming, [sender], own):
         raise NotSentError("the sender is an address of the user")
     if _SYSTEM_LOCAL_PART.fullmatch(DEFAULT_DELIMITER.fold_user(sender)):
         raise NotSentError("the sender is a mail system or a list manager")
@@ -123,8 +133,8 @@ def _read_mailboxes(incoming: IncomingMail, names: Iterable[str]) -> Iterator[tu
 
 def _find_addressed(incoming: IncomingMail, own: Iterable[str]) -> str | None:
     """Return the first of the user's addresses that the header names as a recipient."""
-    named = {_fold_base(address) for _, address in _read_mailboxes(incoming, _RECIPIENT_FIELDS)}
-    return next((address for address in own if _fold_base(address) in named), None)
+    named = (address for _, address in _read_mailboxes(incoming, _RECIPIENT_FIELDS))
+    return _find_own(incoming, named, own)
 
 
 def _format_addressee(incoming: IncomingMail, policy: OutgoingPolicy, recipient: str) -> str:

@@ -81,9 +81,12 @@ class WorkQueue:
         kind: str,
         attributes: Mapping[str, str],
         payload: SpooledMessage,
+        *,
+        may_inline: bool = True,
     ) -> PreparedEntry:
         """Return the changes that create an entry, and write a large payload in advance.
 
+        Unless `may_inline` is set, a small payload is written in advance as well.
         Raises the errors of write_documents, such as LimitReachedError if the queue is full.
         """
         # The id is random, so that a retried delivery cannot put an expiry time on the chunks of
@@ -93,7 +96,7 @@ class WorkQueue:
         rollback: list[DeleteDocument] = []
         for index, offset in enumerate(range(0, len(payload), CHUNK_BYTES)):
             name = ref.get_chunk_name(index)
-            if len(payload) <= INLINE_MAX_BYTES:
+            if may_inline and len(payload) <= INLINE_MAX_BYTES:
                 changes.append(PutDocument(name, bytes(payload)))
                 continue
             try:

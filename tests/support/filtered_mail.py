@@ -69,11 +69,20 @@ class FilteringGateway:
     port: int
     registry: CollectorRegistry
 
-    async def send(self, data: bytes, *to: str, sender: str = SENDER) -> list[str]:
-        """Send a message over LMTP, and return each recipient's final reply without its id."""
+    async def send(
+        self, data: bytes, *to: str, sender: str = SENDER, parameters: str = ""
+    ) -> list[str]:
+        """Send a message over LMTP, and return each recipient's final reply without its id.
+
+        `parameters` are those of each RCPT command.
+        """
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         try:
-            commands = ["LHLO mta", f"MAIL FROM:<{sender}>", *(f"RCPT TO:<{each}>" for each in to)]
+            commands = [
+                "LHLO mta",
+                f"MAIL FROM:<{sender}>",
+                *(f"RCPT TO:<{each}> {parameters}".strip() for each in to),
+            ]
             writer.write("\r\n".join([*commands, f"BDAT {len(data)} LAST", ""]).encode() + data)
             writer.write_eof()
             replies = (await asyncio.wait_for(reader.read(), 120)).decode().splitlines()[-len(to) :]
@@ -89,9 +98,9 @@ class FilteringGateway:
 
 @asynccontextmanager
 async def run_filtering_gateway(
-    node: str, filtering: FilterOptions | None = None, relay: Any = None
+    node: str, filtering: FilterOptions | None = None, relay: Any = None, **more: Any
 ) -> AsyncIterator[FilteringGateway]:
-    """Run a gateway that serves LMTP for the domain example.org."""
+    """Run a gateway that serves LMTP for the domain example.org, with `more` options."""
     registry = CollectorRegistry()
     options = GatewayOptions(
         "mx.example.org",
@@ -100,6 +109,7 @@ async def run_filtering_gateway(
         registry=registry,
         smtp_relay=relay,
         filtering=filtering,
+        **more,
     )
     async with AsyncClient(node, insecure=True) as client:
         gateway = Gateway(client, options)

@@ -161,7 +161,9 @@ def _to_document(listed: ListedEntry) -> dict[str, Any]:
         "kind": ref.kind,
         "action": attributes.get("action", ref.kind),
         "sender": attributes.get("sender", ""),
-        "recipient": attributes.get("recipient", ""),
+        "recipient": attributes.get("recipients", attributes.get("recipient", "")).replace(
+            "\n", " "
+        ),
         "message_id": attributes.get("message_id", ""),
         "only_copy": _holds_only_copy(listed),
         "size_bytes": entry.size_bytes if entry else 0,

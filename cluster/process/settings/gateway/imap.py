@@ -39,7 +39,7 @@ class ImapSettings(TlsSettings):
     """
     default_mailboxes: bool = True
     """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first IMAP
-    login."""
+    login, or before that if a Sieve script or an address extension applies to a delivery."""
 
     @model_validator(mode="after")
     def _imap_passwords_need_tls(self) -> Self:

@@ -41,6 +41,12 @@ class FilteringSettings(ProcessSettings):
 
     spam_to_junk: bool = False
     """File mail that rspamd or SpamAssassin has marked as spam into the Junk mailbox."""
+    lda_mailbox_autocreate: bool = False
+    """Let `fileinto` create a missing mailbox even without `:create`, instead of keeping the
+    message in the INBOX. An address extension never creates a mailbox.
+    """
+    lda_mailbox_autosubscribe: bool = True
+    """Subscribe the mailboxes that `lda_mailbox_autocreate` creates."""
     sieve_before: list[Path] = Field(default_factory=list)
     """Sieve scripts, or directories of `*.sieve` files, that run before the user's script.
 
@@ -56,7 +62,7 @@ class FilteringSettings(ProcessSettings):
     """Size of the cache for compiled Sieve scripts, in bytes. A script counts as 70 times the size
     of its source.
     """
-    sieve_redirects_max: int = Field(default=4, ge=0, le=8)
+    sieve_redirects_max: int = Field(default=4, ge=0, le=100)
     """Maximum number of addresses to which Sieve scripts may redirect one message."""
     sieve_spamtest_status_header: str = ""
     """The header field that `spamtest` reads, as `Name`, or as `Name: regex` with one group.

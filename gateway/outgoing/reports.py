@@ -1,0 +1,61 @@
+"""Composes the parts that delivery and disposition notifications have in common (RFC 6522)."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from mailraft.accounts.addresses.syntax import MailAddress
+from mailraft.gateway.outgoing import fields
+from mailraft.gateway.outgoing.mail import IncomingMail, OutgoingPolicy, to_smtp_address
+from mailraft.mime.raw_fields import locate_fields
+
+RETURNED_HEADER_MAX_BYTES: Final = 32 * 1024
+# Delivered-To would disclose the account behind an alias.
+_PRIVATE_FIELDS: Final = (b"return-path", b"delivered-to", b"bcc")
+
+
+def format_author(policy: OutgoingPolicy, user: str) -> bytes:
+    """Return the From field of a report about mail for `user`. Raises NotSentError."""
+    domain = MailAddress.parse(user).domain or policy.hostname
+    postmaster = to_smtp_address(policy.postmaster or f"postmaster@{domain}", "postmaster address")
+    return fields.format_field("From", fields.format_mailbox("Postmaster", postmaster))
+
+
+def format_recipient(name: str, address: str) -> bytes:
+    """Return a field such as Final-Recipient, which consists of an address and its type."""
+    if address.isascii():
+        return fields.format_field(name, f"rfc822; {address}")
+    escaped = "".join(  # RFC 6533 section 3 defines this 7-bit form.
+        each if "!" <= each <= "~" and each not in "\\+=" else f"\\x{{{ord(each):02X}}}"
+        for each in address
+    )
+    return fields.format_field(name, f"utf-8; {escaped}")
+
+
+def format_report(report_type: str, text: str, status: bytes, incoming: IncomingMail) -> bytes:
+    """Return the Content-Type field and the body of a report. `status` holds the report's fields.
+
+    Only the header of the message is returned, so that a forged sender cannot use a report to have
+    spam delivered.
+    """
+    returned = b"".join(
+        incoming.header[start:end]
+        for name, start, end in locate_fields(incoming.header)
+        if name not in _PRIVATE_FIELDS and end <= RETURNED_HEADER_MAX_BYTES
+    )
+    parts = [
+        fields.format_text_part("text/plain; charset=utf-8", text.encode(errors="replace")),
+        fields.format_field("Content-Type", f"message/{report_type}") + b"\r\n" + status,
+        fields.format_text_part("text/rfc822-headers", returned),
+    ]
+    # No part can contain its own hash, so no text can end a part early.
+    boundary = "=_" + hashlib.sha256(b"".join(parts)).hexdigest()[:32]
+    content_type = f'multipart/report; report-type={report_type}; boundary="{boundary}"'
+    return b"".join(
+        [
+            fields.format_field("Content-Type", content_type),
+            *(b"\r\n--%b\r\n%b" % (boundary.encode(), part) for part in parts),
+            b"\r\n--%b--\r\n" % boundary.encode(),
+        ]
+    )
