@@ -7,13 +7,17 @@ config file. obstore reads only the environment, so the files are read here.
 from __future__ import annotations
 
 import configparser
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from urllib.parse import urlsplit
 
 # Ignoring one of these would silently use an identity other than the one in the profile.
 _UNSUPPORTED_SETTINGS = ("role_arn", "sso_session", "sso_start_url", "login_session")
 _KEY_SETTINGS = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
+_ENDPOINT = re.compile(r"https?://([\w.-]+|\[[\da-fA-F:.]+\])(:\d+)?(/[\w.~%/+=-]*)?", re.ASCII)
+_REGION = re.compile(r"[\w.:-]*", re.ASCII)
 
 
 class AwsConfigError(Exception):
@@ -39,20 +43,43 @@ class AwsConfig:
 
 def load_aws_config(environment: Mapping[str, str]) -> AwsConfig:
     """Resolve the settings from the environment and the shared files. Raises AwsConfigError."""
+    # An environment file or a mounted secret often leaves white space at the end of a value.
+    environment = {name: value.strip() for name, value in environment.items()}
     profile = _load_profile(environment)
 
     def find(setting: str, *variables: str) -> str:
         return next(filter(None, map(environment.get, variables)), profile.get(setting, ""))
 
-    endpoint = find("endpoint_url", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
-    if endpoint and not endpoint.startswith(("http://", "https://")):
-        raise AwsConfigError(f"the S3 endpoint {endpoint!r} must begin with https:// or http://")
-    return replace(
+    config = replace(
         _find_credentials(environment, profile),
         region=find("region", "AWS_REGION", "AWS_DEFAULT_REGION"),
-        endpoint=endpoint,
+        endpoint=find("endpoint_url", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
         ca_bundle=find("ca_bundle", "AWS_CA_BUNDLE"),
     )
+    # obstore panics if a value cannot be part of a URL or of a header.
+    _check_endpoint(config.endpoint)
+    _check_endpoint(config.sts_endpoint)
+    if not _REGION.fullmatch(config.region):
+        raise AwsConfigError(f"{config.region!r} is not the name of a region")
+    if not (config.access_key_id + config.session_token).isprintable():
+        raise AwsConfigError("the AWS access key ID or session token contains a control character")
+    return config
+
+
+def _check_endpoint(endpoint: str) -> None:
+    """Raise AwsConfigError unless an endpoint is empty or a valid URL."""
+    if not endpoint:
+        return
+    if not endpoint.startswith(("http://", "https://")):
+        raise AwsConfigError(f"the S3 endpoint {endpoint!r} must begin with https:// or http://")
+    try:
+        is_valid = _ENDPOINT.fullmatch(endpoint) is not None and urlsplit(endpoint).port != 0
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise AwsConfigError(
+            f"the S3 endpoint {endpoint!r} is not a URL of the form https://HOST[:PORT][/PATH]"
+        )
 
 
 def _find_credentials(environment: Mapping[str, str], profile: Mapping[str, str]) -> AwsConfig:

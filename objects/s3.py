@@ -1,7 +1,7 @@
 """Accesses the objects below `s3://bucket/prefix`, with bounded timeouts and retries.
 
-This is the only module that uses obstore, which it imports when a bucket is opened. All calls
-block and are thread-safe, so asynchronous code makes them in a thread.
+All calls block and are thread-safe, so asynchronous code makes them in a thread. Every failure of
+the S3 library is raised as a BucketError.
 """
 
 from __future__ import annotations
@@ -9,27 +9,29 @@ from __future__ import annotations
 import random
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
-from functools import partial
-from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from mailraft.objects.aws_config import AwsConfig, AwsConfigError
-from mailraft.objects.credential_process import CredentialProcess, ProcessCredentials
+from mailraft.objects.obstore_clients import ObstoreClients
 
 T = TypeVar("T")
 
 SCHEME = "s3://"
-CONNECT_TIMEOUT_S, REQUEST_TIMEOUT_S = 5.0, 120.0
+REQUEST_TIMEOUT_S = 120.0
 # No attempt starts later than this after the first one.
 RETRY_S_MAX = 60.0
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.1, 5.0
-_DELETE_BATCH = 1000  # This is the limit of DeleteObjects.
+_PAGE_SIZE = 1000  # This is the limit of ListObjectsV2 and of DeleteObjects.
+_PAGE_RETRIES = 4
 _URL = re.compile(r"s3://([A-Za-z0-9][\w.-]*)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
 _NETWORK_CAUSE = re.compile(r"dns error|Connection re\w+|TimedOut")
 _CERTIFICATE_CAUSE = re.compile(r"InvalidCertificate\W+(\w+)")
+_CHECKSUM_CAUSE = re.compile(r"checksum|content-?md5", re.IGNORECASE)
+# The second form is the failure of one object in DeleteObjects.
+_ERROR_CODE = re.compile(r"(?:<Code>|\(code: )\s*(\w+)")
 _TEMPORARY_CODES = ("RequestTimeout", "SlowDown", "OperationAborted", "IncompleteBody")
 
 
@@ -50,11 +52,27 @@ class BucketUnavailableError(BucketError):
 
 
 class ObjectMissingError(BucketError):
-    """The object does not exist."""
+    """The server has stated with the error code NoSuchKey that the object does not exist."""
 
 
 class ObjectChangedError(BucketError):
     """The condition of a conditional write did not hold."""
+
+
+class ConditionUnsupportedError(BucketError):
+    """The server rejects conditional writes, whether or not their condition holds."""
+
+
+class _NotImplementedError(BucketError):
+    """The server does not implement a header of the request."""
+
+
+class _ChecksumRequiredError(BucketError):
+    """The server accepts a write only with a checksum header."""
+
+
+class _RangeError(BucketError):
+    """The object ends before the requested range."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +101,8 @@ class Bucket(Protocol):
     def put_if(self, name: str, data: bytes, etag: str | None) -> str:
         """Write an object if it has the given ETag, or does not exist if `etag` is None.
 
-        Returns the new ETag, or raises ObjectChangedError. No other writer may use the same
-        `data`, because it identifies a write whose response was lost.
+        Returns the new ETag, or raises ObjectChangedError or ConditionUnsupportedError. No other
+        writer may use the same `data`, because it identifies a write whose response was lost.
         """
 
     def list(self, directory: str) -> Sequence[tuple[str, int]]:
@@ -103,158 +121,185 @@ def parse_url(url: str) -> tuple[str, str]:
 
 
 class S3Bucket:
-    """A Bucket on a server that implements the S3 API."""
+    """A Bucket on a server that implements the S3 API.
+
+    Servers differ in the form of If-Match and in their need for checksums. The client adapts to
+    both when the server first rejects a write.
+    """
 
     def __init__(self, url: str, config: AwsConfig, *, timeout_s: float | None = None) -> None:
         """Prepare the client without sending a request. Raises ValueError or BucketError.
 
         With `timeout_s`, an attempt takes at most that long, and only one retry is made.
         """
-        from obstore.exceptions import BaseError  # noqa: PLC0415
-        from obstore.store import S3Store  # noqa: PLC0415
-
         self.url = url
         self._retries_once = timeout_s is not None
         self._has_access_key = bool(config.access_key_id)
-        command = config.credential_process
-        self._process = CredentialProcess(command) if command else None
-        self._process_credentials: ProcessCredentials | None = None
-        self._errors = (BaseError, FileNotFoundError)
-        bucket, prefix = parse_url(url)
-        settings: dict[str, Any] = {
-            "region": config.region,
-            "endpoint": config.endpoint,
-            # Otherwise the variable of this name would override the endpoint.
-            "aws_endpoint_url_s3": config.endpoint,
-            "web_identity_token_file": config.web_identity_token_file,
-            "role_arn": config.role_arn,
-            "role_session_name": config.role_session_name,
-            "endpoint_url_sts": config.sts_endpoint,
-            "access_key_id": config.access_key_id,
-            "secret_access_key": config.secret_access_key,
-            "session_token": config.session_token,
-        }
-        client: Any = {
-            "allow_http": config.endpoint.startswith("http://"),
-            "connect_timeout": timedelta(seconds=CONNECT_TIMEOUT_S),
-            "timeout": timedelta(seconds=timeout_s or REQUEST_TIMEOUT_S),
-        }
-        if config.ca_bundle:
-            client["root_certificate"] = _read_file(config.ca_bundle, "CA bundle")
-        if config.web_identity_token_file:  # obstore would report this as a temporary failure.
-            _read_file(config.web_identity_token_file, "web identity token file")
-
-        def create_store(**credentials: str) -> S3Store:
-            try:
-                return S3Store(
-                    bucket,
-                    prefix=prefix or None,
-                    client_options=client,
-                    # obstore would not repeat a conditional write, so all retries are made here.
-                    retry_config={"max_retries": 0},
-                    **{name: value for name, value in (settings | credentials).items() if value},
-                )
-            except BaseError as error:
-                raise BucketError(f"{url}: {_summarize(error)}") from error
-
-        self._create_store = create_store
-        self._store = create_store()
+        self._sends_checksums, self._quotes_etags = False, True
+        try:
+            self._clients = ObstoreClients(*parse_url(url), config, timeout_s or REQUEST_TIMEOUT_S)
+            if not config.credential_process:
+                self._attempt(self._clients.get)
+        except AwsConfigError as error:
+            raise BucketError(str(error)) from None
+        except BucketUnavailableError as error:  # No request was sent, so a setting is wrong.
+            raise BucketError(str(error)) from error
 
     def get(self, name: str, size_bytes: int | None = None) -> StoredObject:
         def read() -> StoredObject:
             options: Any = {"range": (0, size_bytes)} if size_bytes else None
-            response = self._store.get(name, options=options)
+            response = self._clients.get().get(name, options=options)
             etag = response.meta["e_tag"] or ""
             return StoredObject(bytes(response.bytes()), etag)
 
         return self._retry(read)
 
     def get_range(self, name: str, start: int, end: int) -> bytes:
-        def read() -> bytes:
-            try:
-                return bytes(self._store.get_range(name, start=start, end=end))
-            except self._errors as error:
-                if "status code: 416" in str(error):  # The object ends before `start`.
-                    return b""
-                raise
-
-        return self._retry(read)
+        try:
+            return self._retry(
+                lambda: bytes(self._clients.get().get_range(name, start=start, end=end))
+            )
+        except _RangeError:
+            return b""
 
     def put(self, name: str, data: bytes) -> None:
-        # An interrupted multipart upload would leave invisible parts that cost money.
-        self._retry(lambda: self._store.put(name, data, use_multipart=False))
+        self._write(name, data, "overwrite")
 
     def put_if(self, name: str, data: bytes, etag: str | None) -> str:
-        mode: Any = "create" if etag is None else {"e_tag": etag}
-        try:
-            result = self._retry(
-                lambda: self._store.put(name, data, mode=mode, use_multipart=False)
-            )
-            return result["e_tag"] or ""
-        except (ObjectChangedError, ObjectMissingError):
-            pass
-        # An earlier attempt may have succeeded although its response was lost.
-        try:
-            current = self.get(name)
-        except ObjectMissingError:
-            current = None
-        if current is None or current.data != data:
-            raise ObjectChangedError(f"{self.url}: another process has changed {name}")
-        return current.etag
+        # Ceph accepts the ETag in If-Match only without its quotes, contrary to RFC 9110.
+        for is_quoted in (self._quotes_etags, not self._quotes_etags):
+            mode: Any = "create"
+            if etag is not None:
+                mode = {"e_tag": etag if is_quoted else etag.strip('"')}
+            with suppress(ObjectChangedError, ObjectMissingError):
+                new_etag = self._write(name, data, mode)
+                if etag is not None:
+                    self._quotes_etags = is_quoted
+                return new_etag
+            current = self._find(name)
+            # An earlier attempt may have succeeded although its response was lost.
+            if current is not None and current.data == data:
+                return current.etag
+            if (current and current.etag.strip('"')) != (etag and etag.strip('"')):
+                raise ObjectChangedError(f"{self.url}: another process has changed {name}")
+        raise ConditionUnsupportedError(
+            f"the server of {self.url} rejects a conditional write whose condition holds"
+        )
 
     def list(self, directory: str) -> Sequence[tuple[str, int]]:
-        def collect() -> Sequence[tuple[str, int]]:
-            pages = self._store.list(directory or None, chunk_size=1000)
-            return sorted((each["path"], each["size"]) for page in pages for each in page)
+        sizes: dict[str, int] = {}
+        pages: Iterator[Sequence[Any]] | None = None
 
-        return self._retry(collect)
+        def read_page() -> Sequence[Any]:
+            nonlocal pages
+            # Only obstore can repeat the request for a page, because it hides the continuation
+            # token. After a failure that it does not retry, a new listing follows the last name.
+            current, pages = pages, None
+            if current is None:
+                client = self._clients.get(retries=0 if self._retries_once else _PAGE_RETRIES)
+                after = next(reversed(sizes), None)
+                current = iter(client.list(directory or None, offset=after, chunk_size=_PAGE_SIZE))
+            page, pages = next(current, ()), current
+            return page
+
+        try:
+            while page := self._retry(read_page):
+                sizes.update((each["path"], each["size"]) for each in page)
+        except ObjectMissingError as error:  # This response says nothing about any object.
+            raise BucketUnavailableError(str(error)) from error
+        folders = {directory, *(name.rpartition("/")[0] for name in sizes)}
+        # The "Create folder" of a console writes an empty object whose name ends with a slash.
+        # obstore removes that slash, so no object has the name that it reports.
+        return sorted(
+            (name, size_bytes)
+            for name, size_bytes in sizes.items()
+            if size_bytes or (name not in folders and self._find(name) is not None)
+        )
 
     def delete(self, names: Sequence[str]) -> None:
-        for start in range(0, len(names), _DELETE_BATCH):
-            self._retry(partial(self._store.delete, [*names[start : start + _DELETE_BATCH]]))
+        for start in range(0, len(names), _PAGE_SIZE):
+            self._delete_batch(names[start : start + _PAGE_SIZE])
+
+    def _delete_batch(self, names: Sequence[str]) -> None:
+        try:
+            self._retry(lambda: self._clients.get().delete([*names]))
+        except ObjectMissingError:
+            # obstore reports only the first failure, which may hide those of other objects.
+            if middle := len(names) // 2:
+                self._delete_batch(names[:middle])
+                self._delete_batch(names[middle:])
+
+    def _find(self, name: str) -> StoredObject | None:
+        try:
+            return self.get(name)
+        except ObjectMissingError:
+            return None
+
+    def _write(self, name: str, data: bytes, mode: Any) -> str:
+        """Write an object, and return its ETag."""
+
+        def write() -> str:
+            client = self._clients.get(checksums=self._sends_checksums)
+            # An interrupted multipart upload would leave invisible parts that cost money.
+            return client.put(name, data, mode=mode, use_multipart=False)["e_tag"] or ""
+
+        try:
+            try:
+                return self._retry(write)
+            except _ChecksumRequiredError:
+                # Object Lock requires the header, but some servers without Object Lock reject it.
+                self._sends_checksums = True
+                return self._retry(write)
+        except _NotImplementedError as error:
+            if mode == "overwrite":
+                raise
+            raise ConditionUnsupportedError(
+                f"the server does not implement conditional writes: {error}"
+            ) from error
 
     def _retry(self, request: Callable[[], T]) -> T:
         deadline_s, backoff_s = time.monotonic() + RETRY_S_MAX, BACKOFF_S_MIN
         is_first = True
         while True:
-            self._renew_credentials()
             try:
-                return request()
-            except self._errors as cause:
-                error = self._classify(cause)
+                return self._attempt(request)
+            except BucketUnavailableError:
                 # The first attempt alone may outlast the deadline, if it ends with a timeout.
-                is_late = not is_first and (self._retries_once or time.monotonic() >= deadline_s)
-                if is_late or not isinstance(error, BucketUnavailableError):
-                    raise error from cause
+                if not is_first and (self._retries_once or time.monotonic() >= deadline_s):
+                    raise
             time.sleep(random.uniform(backoff_s / 2, backoff_s))
             backoff_s, is_first = min(2 * backoff_s, BACKOFF_S_MAX), False
 
-    def _renew_credentials(self) -> None:
-        """Replace the client if the profile's credential_process has supplied new credentials."""
-        if self._process is None:
-            return
+    def _attempt(self, request: Callable[[], T]) -> T:
+        """Call obstore once, and turn each of its failures into a BucketError."""
         try:
-            current = self._process.get()
+            return request()
         except AwsConfigError as error:
             raise BucketDeniedError(f"{self.url}: {error}") from None
-        if current != self._process_credentials:
-            self._store = self._create_store(
-                access_key_id=current.access_key_id,
-                secret_access_key=current.secret_access_key,
-                session_token=current.session_token,
-            )
-            self._process_credentials = current
+        except self._clients.request_errors as error:
+            raise self._classify(error) from error
+        except BaseException as error:
+            # A panic in Rust is not an Exception, and its class cannot be imported.
+            if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
+                raise
+            raise BucketError(f"{self.url}: the S3 client failed: {_summarize(error)}") from error
 
     def _classify(self, error: Exception) -> BucketError:
         """Translate an error by its text, because obstore has one type for most failures."""
         text, message = str(error), f"{self.url}: {_summarize(error)}"
         match = re.search(r"status code: (\d{3})", text)
         status = int(match[1]) if match else 0
-        if "NoSuchBucket" in text:
+        match = _ERROR_CODE.search(text)
+        code = match[1] if match else ""
+        if code == "NoSuchBucket":
             return BucketMissingError(f"the bucket of {self.url} does not exist")
-        if isinstance(error, FileNotFoundError):
+        if code == "NoSuchKey":
             return ObjectMissingError(message)
-        if status == 412 or type(error).__name__ == "PreconditionError":
+        if status == 404:  # A reverse proxy responds like this while its back end is down.
+            return BucketUnavailableError(
+                f"{self.url}: the server responded with 404 Not Found, but not with NoSuchKey"
+            )
+        if status in (304, 412):
             return ObjectChangedError(message)
         if not self._has_access_key and "/latest/api/token" in text:
             return BucketDeniedError(
@@ -265,10 +310,17 @@ class S3Bucket:
             return BucketDeniedError(message)
         if cause := _explain_misconfiguration(text):
             return BucketError(f"{self.url}: {cause}")
-        is_temporary = status in (0, 408, 409, 429) or (status >= 500 and status != 501)
-        if is_temporary or any(f"<Code>{code}<" in text for code in _TEMPORARY_CODES):
-            return BucketUnavailableError(message)
-        return BucketError(message)
+        return _choose_error_type(status, code, text)(message)
+
+
+def _choose_error_type(status: int, code: str, text: str) -> type[BucketError]:
+    if status == 416:
+        return _RangeError
+    if status == 501 or code == "NotImplemented":
+        return _NotImplementedError
+    if status in (0, 408, 409, 429) or status >= 500 or code in _TEMPORARY_CODES:
+        return BucketUnavailableError
+    return _ChecksumRequiredError if status == 400 and _CHECKSUM_CAUSE.search(text) else BucketError
 
 
 def _explain_misconfiguration(text: str) -> str:
@@ -281,20 +333,13 @@ def _explain_misconfiguration(text: str) -> str:
     return "the bucket is in another region; set AWS_REGION" if "redirect" in text.lower() else ""
 
 
-def _read_file(path: str, description: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise BucketError(f"cannot read the {description} {path}: {error.strerror}") from None
-
-
-def _summarize(error: Exception) -> str:
+def _summarize(error: BaseException) -> str:
     """Reduce obstore's description of an error to one line."""
     text = str(error)
-    match = re.search(r"<Code>(.*?)</Code>\s*<Message>(.*?)</Message>", text, re.DOTALL)
+    match = re.search(r"<Code>(.*?)</Code>\s*(?:<Message>(.*?)</Message>)?", text, re.DOTALL)
     summary, _, details = text.partition("Debug source")
     if match:
-        summary = f"{match[1]}: {match[2]}"
+        summary = ": ".join(filter(None, match.groups()))  # Ceph often sends no message.
     elif cause := _NETWORK_CAUSE.search(details):
         # The rest of the text names the object and the elapsed time, which vary by request.
         server = re.search(r"https?://[^/\s]+", summary)

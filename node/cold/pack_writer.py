@@ -17,7 +17,7 @@ from mailraft.node.cold.batches import split_batches
 from mailraft.node.cold.session import ColdStepError, LeaderSession
 from mailraft.node.mailstore.cold import names
 from mailraft.objects.encryption import NewerEncryptionError, UnknownKeyError
-from mailraft.objects.s3 import BucketError
+from mailraft.objects.s3 import BucketError, ConditionUnsupportedError
 from mailraft.wire import errors
 
 PACK_BODIES_MAX = 16_384
@@ -74,7 +74,10 @@ async def _upload(
     run, opened = session.context.run_in_thread, await session.open_bucket()
     built: pack.BuiltPack = await run(pack.build_pack, opened.keys, name, bodies)
     header, entries, size_bytes = built.encryption_header, built.entries, len(built.data)
-    await run(opened.bucket.put_if, name, built.data, None)
+    try:
+        await run(opened.bucket.put_if, name, built.data, None)
+    except ConditionUnsupportedError:  # The name is random, so the condition is only a precaution.
+        await run(opened.bucket.put, name, built.data)
     del built  # The copy that is read back takes its place in memory.
     session.context.metrics.packs.labels("uploaded").inc()
     try:

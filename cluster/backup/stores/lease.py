@@ -23,6 +23,7 @@ from mailraft.objects.s3 import (
     Bucket,
     BucketError,
     BucketUnavailableError,
+    ConditionUnsupportedError,
     ObjectChangedError,
     ObjectMissingError,
 )
@@ -31,6 +32,7 @@ log = logging.getLogger(__name__)
 
 LEASE_NAME = ".lock"
 LEASE_S, RENEW_EVERY_S = 120.0, 30.0
+_UNSAFE_HINT = "use a server that supports conditional writes, or a directory"
 
 
 class UnsafeBucketError(ClusterError):
@@ -54,12 +56,17 @@ class StoreLease:
 
         Raises StoreBusyError, UnsafeBucketError or BucketError.
         """
-        self._acquire()
+        try:
+            self._acquire()
+            self._check_conditional_writes()
+        except ConditionUnsupportedError as error:
+            raise UnsafeBucketError(
+                f"the backup store cannot be locked, because {error}", _UNSAFE_HINT
+            ) from error
         stopped = threading.Event()
         renewer = threading.Thread(target=self._keep_alive, args=(stopped,), daemon=True)
         renewer.start()
         try:
-            self._check_conditional_writes()
             yield
         finally:
             stopped.set()
@@ -95,14 +102,23 @@ class StoreLease:
             ) from None
 
     def _check_conditional_writes(self) -> None:
-        """Make two writes that must fail, because some servers silently ignore the conditions."""
+        """Make one write that must succeed, and two that must fail.
+
+        Some servers reject every If-Match, and others silently ignore the conditions.
+        """
+        try:
+            self.renew()
+        except ConditionUnsupportedError:
+            # Otherwise the next attempt would report a busy store instead of the cause.
+            self._bucket.put(LEASE_NAME, self._encode(0))
+            raise
         for header, etag in (("If-None-Match", None), ("If-Match", f'"{"0" * 32}"')):
             with suppress(ObjectChangedError):
                 self._bucket.put_if(LEASE_NAME, self._encode(0), etag)
                 raise UnsafeBucketError(
                     f"the server of {self._bucket.url} ignores the {header} header of a write, so "
                     "a prune could delete data that a backup needs",
-                    "use a server that supports conditional writes, or a directory",
+                    _UNSAFE_HINT,
                 )
 
     def _keep_alive(self, stopped: threading.Event) -> None:

@@ -106,7 +106,7 @@ def test_a_client_with_a_timeout_retries_once(server: HTTPServer) -> None:
         ((404, "NoSuchKey"), object_storage.ObjectMissingError),
         ((404, "NoSuchBucket"), object_storage.BucketMissingError),
         ((403, "AccessDenied"), object_storage.BucketDeniedError),
-        ((501, "NotImplemented"), object_storage.BucketError),
+        ((400, "InvalidArgument"), object_storage.BucketError),
         ((500, "InternalError"), object_storage.BucketUnavailableError),
     ],
 )
