@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -10,6 +11,8 @@ from mailraft.cluster.backup.format.archive import (
     get_position,
     iter_segments,
     list_segment_names,
+    parse_segment_time_ms,
+    read_segment,
 )
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupManifest, compute_tag, list_backups
@@ -88,9 +91,21 @@ def _find_obsolete_segments(
         shard.group: ArchivePosition(shard.index, 0, kept[0].configuration_version(shard.group))
         for shard in kept[0].shards
     }
-    obsolete = []
+    names = list_segment_names(store, cluster_id)[:-1]
+
+    def may_be_needed(name: str) -> bool:
+        try:
+            shards = read_segment(store, name).shards
+        except (DamagedBackupError, NotStoredError):
+            return True
+        return not all(_ends_before(e, floor.get(e.group, ArchivePosition(0))) for e in shards)
+
+    # Each segment records the position of every shard, and positions never decrease. A binary
+    # search therefore skips nearly all obsolete segments without downloading them.
+    older = [name for name in names if parse_segment_time_ms(name) <= kept[0].began_ms]
+    obsolete = older[: bisect_left(older, True, key=may_be_needed)]
     with suppress(DamagedBackupError, NotStoredError):
-        for name, segment in iter_segments(store, list_segment_names(store, cluster_id)[:-1]):
+        for name, segment in iter_segments(store, names[len(obsolete) :]):
             if not all(
                 _is_obsolete(shard, floor.get(shard.group, ArchivePosition(0)))
                 for shard in segment.shards
@@ -98,6 +113,12 @@ def _find_obsolete_segments(
                 break
             obsolete.append(name)
     return obsolete
+
+
+def _ends_before(shard: pb.ShardLog, floor: ArchivePosition) -> bool:
+    """Return whether a shard's log in this and all earlier segments ends at or before `floor`."""
+    history = get_position(shard).history if shard.configuration_version else floor.history
+    return (history, shard.last_index) <= (floor.history, floor.index)
 
 
 def _is_obsolete(shard: pb.ShardLog, floor: ArchivePosition) -> bool:

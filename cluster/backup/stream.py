@@ -112,7 +112,7 @@ class LogArchiver:
             raise
         finally:
             if is_available:
-                await call_store(self.store, self.flush)
+                await call_store(self.store, partial(self.flush, force_head=True))
 
     async def begin(self) -> None:
         """Resume at the end of the archive or after the newest backup, taking a first backup if
@@ -160,10 +160,10 @@ class LogArchiver:
         elif time.monotonic() >= self._prune_retry_s:
             await self._prune()
 
-    def flush(self) -> None:
+    def flush(self, *, force_head: bool = False) -> None:
         """Write the buffered entries to the archive and report progress."""
         count = sum(map(len, self._buffered.values()))
-        stored = self._archive.add(self._buffered, self._positions)
+        stored = self._archive.add(self._buffered, self._positions, force_head=force_head)
         self._buffered, self._buffered_bytes, self._last_write_s = {}, 0, time.monotonic()
         self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), dict(self._failed)))
 
@@ -241,7 +241,9 @@ class LogArchiver:
             self._prune_retry_s = time.monotonic() + PRUNE_RETRY_S
 
     async def _write_positions(self, *, force_segment: bool) -> None:
-        add = partial(self._archive.add, {}, self._positions, force_segment=force_segment)
+        add = partial(
+            self._archive.add, {}, self._positions, force_segment=force_segment, force_head=True
+        )
         await call_store(self.store, add)
 
     async def _list_backups(self) -> list[BackupManifest]:

@@ -5,6 +5,7 @@ each shard is archived.
 from __future__ import annotations
 
 import json
+import math
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -26,6 +27,9 @@ from mailraft.node.consensus.messages import DamagedEntryError, entries_from_wir
 # A low level is enough, because message bodies are already compressed.
 ZSTD_LEVEL = 1
 SEGMENT_BYTES_MAX = 1 << 30  # The limit for decompression; segments are written far smaller.
+# While no shard has new entries, the head file in a bucket is rewritten only this often, because a
+# versioned bucket keeps every version of it.
+IDLE_HEAD_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +58,7 @@ class LogArchive:
     _last_name: str = ""
     # Each shard's history in the last segment.
     _histories: dict[int, int] = field(default_factory=dict)
+    _head_due_s: float = -math.inf
 
     def open(self) -> None:
         """Load the archive position of each shard.
@@ -87,11 +92,13 @@ class LogArchive:
         positions: Mapping[int, ArchivePosition],
         *,
         force_segment: bool = False,
+        force_head: bool = False,
     ) -> int:
         """Write the entries as one segment, update the head file, and return the segment's size.
 
         With `force_segment`, a segment is written even without entries, to preserve positions and
-        times that the next head file may overwrite.
+        times that the next head file may overwrite. With `force_head`, the head file is written
+        even if only its times have changed.
         """
         self.positions |= positions
         stored = 0
@@ -115,11 +122,16 @@ class LogArchive:
             self.store.put(self._last_name, sealed)
             self._histories = histories
             stored = len(sealed)
+        if stored or force_head or not self.store.is_remote or time.monotonic() >= self._head_due_s:
+            self._write_head()
+        return stored
+
+    def _write_head(self) -> None:
         head = {str(group): [each.index, each.time_ms] for group, each in self.positions.items()}
         self.store.put(
             format_head_name(self.cluster_id), seal(BackupFileKind.HEAD, json.dumps(head).encode())
         )
-        return stored
+        self._head_due_s = time.monotonic() + IDLE_HEAD_S
 
     def _generate_segment_name(self) -> str:
         """Return a segment name that sorts after the last one, even if the clock was set back."""
