@@ -3,10 +3,20 @@
 The package is pure: it performs no I/O, reads no clock and executes no action.
 """
 
-from mailraft.sieve.actions import Action, MarkDuplicate, Redirect, Reject, Store, Vacation
+from mailraft.sieve.actions import (
+    Action,
+    MarkDuplicate,
+    Notification,
+    Notify,
+    Redirect,
+    Reject,
+    Store,
+    Vacation,
+)
 from mailraft.sieve.context import Context, Envelope, MailboxInfo
 from mailraft.sieve.errors import LimitExceededError, ScriptError
-from mailraft.sieve.extensions import CAPABILITIES
+from mailraft.sieve.extensions import CAPABILITIES, DEPRECATED_CAPABILITIES
+from mailraft.sieve.extensions.enotify import NOTIFY_METHODS
 from mailraft.sieve.inclusions import check_includes
 from mailraft.sieve.interpreter import Result, compile_script, run
 from mailraft.sieve.limits import DEFAULT_LIMITS, Limits
@@ -17,6 +27,8 @@ from mailraft.sieve.settings import Settings
 __all__ = [
     "CAPABILITIES",
     "DEFAULT_LIMITS",
+    "DEPRECATED_CAPABILITIES",
+    "NOTIFY_METHODS",
     "Action",
     "Context",
     "Envelope",
@@ -25,6 +37,8 @@ __all__ = [
     "MailboxInfo",
     "MarkDuplicate",
     "Message",
+    "Notification",
+    "Notify",
     "Redirect",
     "Reject",
     "Result",

@@ -6,11 +6,20 @@ effect, and only the keep of the last script that runs stores the message.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import replace
 from typing import Final, assert_never
 
-from mailraft.sieve.actions import Action, MarkDuplicate, Redirect, Reject, Store, Vacation
+from mailraft.sieve.actions import (
+    Action,
+    MarkDuplicate,
+    Notification,
+    Notify,
+    Redirect,
+    Reject,
+    Store,
+    Vacation,
+)
 from mailraft.sieve.errors import LimitExceededError, ScriptError
 from mailraft.sieve.limits import Limits
 
@@ -53,6 +62,24 @@ class ActionList:
         if (key := _identify(action)) in self._pending:
             # This keep repeats a `fileinto`, whose flags `finish` will use.
             _merge_into(self._pending, key, action)
+
+    def notify(self, notification: Notification) -> None:
+        """Add a notification for those of its recipients that do not get an earlier one."""
+        notified = self._committed.keys() | self._pending.keys()
+        to, cc = (
+            tuple(each for each in addresses if (Notify, each.lower()) not in notified)
+            for addresses in (notification.to, notification.cc)
+        )
+        for recipient in (*to, *cc):
+            self.add(Notify(recipient, replace(notification, to=to, cc=cc)))
+
+    def cancel_notifications(self, is_cancelled: Callable[[Notification], bool]) -> None:
+        """Remove some notifications of the current script."""
+        self._pending = {
+            key: action
+            for key, action in self._pending.items()
+            if not (isinstance(action, Notify) and is_cancelled(action.notification))
+        }
 
     def discard(self) -> None:
         """Cancel the implicit keep."""
@@ -106,6 +133,10 @@ class ActionList:
             raise LimitExceededError(
                 f"the limit of {self._limits.max_redirects} redirects is exceeded"
             )
+        if sum(isinstance(other, Notify) for other in actions) > self._limits.max_notifications:
+            raise LimitExceededError(
+                f"the limit of {self._limits.max_notifications} notifications is exceeded"
+            )
 
 
 def _identify(action: Action) -> Hashable:
@@ -116,6 +147,8 @@ def _identify(action: Action) -> Hashable:
         case Redirect():
             local_part, _, domain = action.address.rpartition("@")
             return Redirect, local_part, domain.lower()
+        case Notify():
+            return Notify, action.recipient.lower()
         case MarkDuplicate():
             return MarkDuplicate, action.key
         case Reject() | Vacation():

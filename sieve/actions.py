@@ -59,6 +59,33 @@ class Vacation:
 
 
 @dataclass(frozen=True, slots=True)
+class Notification:
+    """The content of a notification by mail (RFC 5436).
+
+    `subject`, `body` and `author` are None if the script leaves them to the defaults. `importance`
+    ranges from 1 (high) to 3 (low), and `fields` are further header fields. `legacy_id` is the
+    `:id` of the deprecated notify extension, and is None for enotify.
+    """
+
+    to: tuple[str, ...]
+    cc: tuple[str, ...] = ()
+    subject: str | None = None
+    body: str | None = None
+    author: str | None = None
+    importance: int = 2
+    fields: tuple[tuple[str, str], ...] = ()
+    legacy_id: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Notify:
+    """Send a notification to one of its recipients, unless the caller finds that it may loop."""
+
+    recipient: str
+    notification: Notification
+
+
+@dataclass(frozen=True, slots=True)
 class MarkDuplicate:
     """Remember a key for `lifetime_s`, so that later `duplicate` tests (RFC 7352) find it."""
 
@@ -66,4 +93,4 @@ class MarkDuplicate:
     lifetime_s: int
 
 
-Action = Store | Redirect | Reject | Vacation | MarkDuplicate
+Action = Store | Redirect | Reject | Vacation | Notify | MarkDuplicate

@@ -9,10 +9,13 @@ from __future__ import annotations
 import re
 from typing import Final
 
+import idna
+
 from mailraft.sieve.errors import ScriptError, quote
 from mailraft.sieve.message_header import Address
+from mailraft.sieve.text import replace_invalid_octets
 
-_ADDRESS_MAX_CHARS: Final = 254  # RFC 5321 section 4.5.3.1.3.
+_ADDRESS_MAX_BYTES: Final = 254  # RFC 5321 section 4.5.3.1.3.
 _MAILBOX_MAX_CHARS: Final = 1_024  # An address with a display name and comments.
 
 _ATOM: Final = r"[^\x00-\x20\x7f()<>\[\]:;@\\,\".]++"
@@ -29,6 +32,7 @@ _BARE_ADDRESS: Final = re.compile(_ADDR_SPEC)
 _NAMED_ADDRESS: Final = re.compile(
     rf"(?>(?:{_SPACE}(?:{_ATOM}|{_QUOTED}|\.))*){_SPACE}<{_ADDR_SPEC}>{_SPACE}"
 )
+_UNSAFE_CHARACTER: Final = re.compile(r"[\x80-\x9f\u2028\u2029\ud800-\udfff]")
 _QUOTED_PAIR: Final = re.compile(r"\\(.)")
 
 
@@ -48,21 +52,33 @@ def parse_envelope_address(path: str) -> Address | None:
 def normalize_outgoing_address(text: str) -> str:
     """Return the addr-spec of a single address that mail is sent to or from, or raise an error.
 
-    The result contains only printable ASCII characters, so it is safe in SMTP and in a header.
+    The result has no control characters, so it is safe in SMTP and in a header. An international
+    domain is converted to A-labels, so that only an international local part needs SMTPUTF8.
     """
     match = None
     if len(text) <= _MAILBOX_MAX_CHARS:
         match = _BARE_ADDRESS.fullmatch(text) or _NAMED_ADDRESS.fullmatch(text)
     if match is None:
         raise ScriptError(f"{quote(text)} is not a valid address of the form user@domain")
-    address = _build_address(match[1], match[2]).text
-    if not address.isascii():
-        raise ScriptError(f"the address {quote(text)} contains characters other than ASCII")
-    if len(address) > _ADDRESS_MAX_CHARS:
+    local_part, domain = match.groups()
+    if _UNSAFE_CHARACTER.search(local_part):
+        raise ScriptError(f"the address {quote(text)} has a control character or is not UTF-8")
+    try:
+        domain = domain if domain.isascii() else idna.encode(domain, uts46=True).decode()
+    except UnicodeError:
         raise ScriptError(
-            f"the address {quote(text)} is longer than {_ADDRESS_MAX_CHARS} characters"
-        )
+            f"the address {quote(text)} has an invalid international domain"
+        ) from None
+    address = _build_address(local_part, domain).text
+    if len(address.encode()) > _ADDRESS_MAX_BYTES:
+        raise ScriptError(f"the address {quote(text)} is longer than {_ADDRESS_MAX_BYTES} bytes")
     return address
+
+
+def check_author(text: str) -> str:
+    """Return the argument of `:from` with its display name, or raise an error if it is invalid."""
+    normalize_outgoing_address(text)
+    return replace_invalid_octets(text)
 
 
 def _build_address(local_part: str, domain: str | None) -> Address:

@@ -151,7 +151,9 @@ class Call:
     def _find_tag(self, definition: Definition[Any], node: TagNode) -> Tag:
         for tag in definition.tags:
             if tag.name == node.name:
-                self.compiler.check_enabled(tag.capability, f"the tag {tag.name}", node.position)
+                deprecated, feature = tag.deprecated_capability, f"the tag {tag.name}"
+                if deprecated is None or not self.compiler.is_enabled(deprecated):
+                    self.compiler.check_enabled(tag.capability, feature, node.position)
                 return tag
         raise UnknownNameError(f"unknown tag {node.name} for {self.name}", node.position)
 

@@ -57,6 +57,7 @@ class Compiler:
         # After an `ihave` test has failed, unknown names are errors only if they are reached at run
         # time (RFC 5463 section 4).
         self.defers_unknown_names = False
+        self.has_tested_notify_method = False
         # These are the total sizes of the constant patterns, which determine their memory.
         self.regex_instructions = 0
         self.wildcards = 0
@@ -107,6 +108,9 @@ class Compiler:
         if capability in self._enabled:
             return
         extension = self._extensions[capability]
+        for other in self._enabled - {""}:
+            if other == extension.replaced_by or self._extensions[other].replaced_by == capability:
+                raise ScriptError(f"the extensions {other} and {capability} exclude each other")
         self._enabled.add(capability)
         self._commands.update((command.name, command) for command in extension.commands)
         self._tests.update((test.name, test) for test in extension.tests)

@@ -49,13 +49,15 @@ class Tag:
     """A tagged argument, whose name includes the colon.
 
     `kind` is the type of the argument that follows the tag, if any. Tags of the same `group`
-    exclude each other. The tag exists only if the script has required `capability`.
+    exclude each other. The tag exists only if the script has required `capability` or
+    `deprecated_capability`.
     """
 
     name: str
     kind: Kind | None = None
     group: str = ""
     capability: str = ""
+    deprecated_capability: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +86,8 @@ class Extension:
     implies: tuple[str, ...] = ()
     # The capabilities that a script must require if it requires this one.
     needs: tuple[str, ...] = ()
+    # If this extension is deprecated, this is its successor. A script cannot use both.
+    replaced_by: str = ""
     # Read-only variable namespaces (RFC 5229 section 3). Each function receives the rest of the
     # variable's name at compile time, and returns the closure that reads the variable.
     namespaces: Mapping[str, Callable[[str], Callable[[Runtime], str]]] = field(

@@ -11,7 +11,9 @@ from mailraft.sieve.definitions import Kind, Tag
 from mailraft.sieve.errors import quote
 from mailraft.sieve.runtime import Runtime
 
-FLAGS_TAG: Final = Tag(":flags", Kind.STRING_LIST, capability="imap4flags")
+FLAGS_TAG: Final = Tag(
+    ":flags", Kind.STRING_LIST, capability="imap4flags", deprecated_capability="imapflags"
+)
 
 _SYSTEM_FLAGS: Final = {
     flag.lower(): flag for flag in ("\\Answered", "\\Deleted", "\\Draft", "\\Flagged", "\\Seen")

@@ -51,10 +51,11 @@ class Matcher:
         keys: Value[tuple[str, ...]] | None = None,
         *,
         sets_match_variables: bool = True,
+        default_comparator: Comparator = ASCII_CASEMAP,
     ) -> None:
         self._match_type = call.choice(MATCH_TYPE, ":is")
         self.is_count = self._match_type == ":count"
-        self._comparator = _find_comparator(call, self._match_type)
+        self._comparator = _find_comparator(call, self._match_type, default_comparator)
         self._relation = _find_relation(call, self._match_type)
         self._captures = sets_match_variables and call.compiler.is_enabled("variables")
         self._fold = self._comparator.fold
@@ -164,8 +165,8 @@ def _test_value(runtime: Runtime, batches: Sequence[_Batch], value: str, folded:
     return False
 
 
-def _find_comparator(call: Call, match_type: str) -> Comparator:
-    name = call.literal(":comparator", ASCII_CASEMAP.name)
+def _find_comparator(call: Call, match_type: str, default: Comparator) -> Comparator:
+    name = call.literal(":comparator", default.name)
     comparator = COMPARATORS.get(name.lower())
     if comparator is None:
         raise UnknownNameError(f"unknown comparator {quote(name)}")

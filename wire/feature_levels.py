@@ -47,6 +47,7 @@ PASSWORD_SCHEMES = 4
 LEASE_READS = 4
 # Accounts can have documents.
 DOCUMENTS = 4
+SIEVE_NOTIFY = 5  # Sieve scripts may require enotify, notify and imapflags.
 # The cluster settings include a default quota for new accounts.
 DEFAULT_QUOTA = 4
 # Accounts can be disabled, logins are recorded and can be revoked, and nodes relay session queries.

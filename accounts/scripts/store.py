@@ -39,6 +39,7 @@ from mailraft.client import (
     errors,
 )
 from mailraft.v1 import document_pb2
+from mailraft.wire import feature_levels
 
 SCRIPTS_PREFIX: Final = "sieve/scripts/"
 ACTIVE_DOCUMENT: Final = "sieve/active"
@@ -51,6 +52,7 @@ BACKOFF_STEP_S: Final = 0.01
 # RFC 5804 section 1.6 forbids the control characters. Dovecot also forbids the slash, which could
 # not be part of the name of an exported file.
 _FORBIDDEN_IN_NAME: Final = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff/]")
+_NEWER_CAPABILITIES: Final = frozenset({"enotify", "imapflags", "notify"})
 
 
 class ScriptInfo(NamedTuple):
@@ -177,7 +179,8 @@ class AccountScripts:
         check_script_name(name)
         warnings: Sequence[str] = ()
         if validate:
-            source, warnings = await validate_script(source, name)
+            source, warnings, capabilities = await validate_script(source, name)
+            await self._check_feature_level(capabilities)
             _refuse_empty_script(len(source))
         check_script_size(len(source))
 
@@ -251,7 +254,18 @@ class AccountScripts:
         async def read_script(included: str) -> bytes | None:
             return await self.get(included) if included in scripts.sizes else None
 
-        await validate_active_script(source, name, read_script)
+        await self._check_feature_level(await validate_active_script(source, name, read_script))
+
+    async def _check_feature_level(self, capabilities: frozenset[str]) -> None:
+        """Refuse an extension that would make the script fail on a gateway of the last release."""
+        # With ihave, a script finds out for itself which extensions a gateway has.
+        if "ihave" in capabilities or not (newer := capabilities & _NEWER_CAPABILITIES):
+            return
+        if (await self._client.capabilities()).feature_level < feature_levels.SIEVE_NOTIFY:
+            raise InvalidScriptError(
+                f"the extension {min(newer)} needs feature level {feature_levels.SIEVE_NOTIFY}; "
+                "the administrator must run `mailraft upgrade finalize`"
+            )
 
     async def _change(
         self, plan: Callable[[_ScriptSet], Awaitable[Sequence[DocumentChange] | None]]

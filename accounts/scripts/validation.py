@@ -34,10 +34,11 @@ _BYTE_ORDER_MARKS: Final = (
 
 
 class ValidScript(NamedTuple):
-    """The UTF-8 source of a script that compiles, and the compiler's warnings."""
+    """The UTF-8 source of a script that compiles, the compiler's warnings, and its extensions."""
 
     source: bytes
     warnings: Sequence[str]
+    capabilities: frozenset[str] = frozenset()
 
 
 def check_script_size(size_bytes: int) -> None:
@@ -86,7 +87,8 @@ async def validate_script(data: bytes, name: str) -> ValidScript:
     """Check a submitted script. Raises InvalidScriptError or ScriptTooLargeError."""
     source = decode_script_file(data)
     check_script_size(len(source))
-    return ValidScript(source, (await compile_in_thread(source, name)).warnings)
+    script = await compile_in_thread(source, name)
+    return ValidScript(source, script.warnings, script.capabilities)
 
 
 async def compile_in_thread(source: bytes, name: str) -> Script:
@@ -108,15 +110,16 @@ async def compile_in_thread(source: bytes, name: str) -> Script:
 
 async def validate_active_script(
     source: bytes, name: str, read_script: Callable[[str], Awaitable[bytes | None]]
-) -> None:
+) -> frozenset[str]:
     """Check a script that is to be active, and those that it includes (RFC 6609 section 3.1).
 
     `read_script` returns another script of the account, or None if it does not exist. Global
-    scripts are assumed to be valid, because only a gateway has them. Raises InvalidScriptError.
+    scripts are assumed to be valid, because only a gateway has them. Returns the extensions that
+    the scripts use, or raises InvalidScriptError.
     """
     active = await compile_in_thread(source, name)
     if not active.includes:
-        return
+        return active.capabilities
     empty = compile_script("")
     scripts: dict[str, Script | None] = {name: active}
     unvisited = [active]
@@ -136,6 +139,7 @@ async def validate_active_script(
         )
     except ScriptError as error:
         raise _convert_error(error) from None
+    return frozenset(name for each in scripts.values() if each for name in each.capabilities)
 
 
 def _convert_error(error: ScriptError) -> InvalidScriptError:

@@ -16,6 +16,7 @@ def build_sieve_limits(settings: GatewaySettings) -> Limits:
     additional = max(settings.sieve_redirects_max - DEFAULT_LIMITS.max_redirects, 0)
     return Limits(
         max_redirects=settings.sieve_redirects_max,
+        max_notifications=settings.sieve_notifications_max,
         max_actions=DEFAULT_LIMITS.max_actions + additional,
     )
 

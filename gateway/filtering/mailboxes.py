@@ -22,6 +22,7 @@ from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.mailboxes import folders, names
 from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.gateway.mailboxes.names import normalize_inbox
+from mailraft.mime import utf7
 from mailraft.sieve.actions import Store
 from mailraft.sieve.context import MailboxInfo
 from mailraft.v1 import account_pb2
@@ -157,6 +158,13 @@ class AccountMailboxes:
     async def find(self, action: Store) -> MailboxRef | None:
         """Return the mailbox that an action selects, or None if it does not exist."""
         path = normalize_inbox(action.mailbox[:PATH_MAX_CHARS])
+        if ref := await self._find_by_path(action, path):
+            return ref
+        # By default, Roundcube writes names in modified UTF-7, although Sieve uses UTF-8.
+        decoded = utf7.decode_leniently(path)
+        return None if decoded == path else await self._find_by_path(action, decoded)
+
+    async def _find_by_path(self, action: Store, path: str) -> MailboxRef | None:
         if self.listing is None and (action.mailbox_id or action.special_use):
             await self.reload()
         if (ref := self._known.find(action, path)) or self.listing is not None:

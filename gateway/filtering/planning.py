@@ -32,6 +32,7 @@ from mailraft.gateway.mailboxes import flags
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.identity import digest_body, digest_header
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
+from mailraft.gateway.outgoing.notification import compose_notification
 from mailraft.gateway.outgoing.outbox import KIND, NO_RELAY, Outbox
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
@@ -41,11 +42,11 @@ from mailraft.gateway.outgoing.vacation import (
     list_possible_aliases,
 )
 from mailraft.mime.encoded_words import encode_words
-from mailraft.sieve import MarkDuplicate, Redirect, Reject, Result, Store, Vacation
+from mailraft.sieve import MarkDuplicate, Notify, Redirect, Reject, Result, Store, Vacation
 from mailraft.sieve.errors import quote
 from mailraft.wire import limits
 
-A = TypeVar("A", Redirect, Reject, Vacation)
+A = TypeVar("A", Notify, Redirect, Reject, Vacation)
 T = TypeVar("T")
 
 INLINE_PAYLOADS_MAX_BYTES: Final = 1024 * 1024
@@ -120,6 +121,8 @@ class Planner:
                     await self._plan_redirect(action)
                 case Vacation():
                     await self._plan_vacation(action)
+                case Notify():
+                    await self._plan_notify(action)
                 case Reject():
                     await self._plan_reject(action, is_delivered=is_delivered)
                 case MarkDuplicate():
@@ -313,6 +316,17 @@ class Planner:
             self._outgoing.append(reply)
             if action.interval_s:
                 self._remember(memory.VACATION, key, action.interval_s)
+
+    async def _plan_notify(self, action: Notify) -> None:
+        try:
+            notification = await self._compose(compose_notification, action)
+        except NotSentError as error:
+            self.plan.actions.append(ActionRecord("notify_suppressed", str(error)))
+            return
+        if obstacle := self._find_sending_obstacle():
+            self._fail(f"the notification was not sent: {obstacle}")
+        else:
+            self._outgoing.append(notification)
 
     async def _plan_reject(self, action: Reject, *, is_delivered: bool) -> None:
         """Plan a rejection. `is_delivered` means that an earlier script stores or redirects."""

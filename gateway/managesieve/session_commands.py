@@ -21,7 +21,7 @@ from mailraft.gateway.managesieve.responses import (
     format_response,
     format_string,
 )
-from mailraft.sieve import CAPABILITIES
+from mailraft.sieve import CAPABILITIES, DEPRECATED_CAPABILITIES, NOTIFY_METHODS
 
 FAILED_LOGINS_MAX: Final = 5  # The connection is closed after this many failed logins.
 
@@ -30,7 +30,8 @@ def format_capabilities(connection: ManageSieveConnection, text: str) -> bytes:
     """Return the capabilities of the connection's current state, and OK with this text."""
     capabilities: list[tuple[str, ...]] = [
         ("IMPLEMENTATION", "mailraft"),
-        ("SIEVE", " ".join(CAPABILITIES)),
+        ("SIEVE", " ".join((*CAPABILITIES, *DEPRECATED_CAPABILITIES))),
+        ("NOTIFY", " ".join(NOTIFY_METHODS)),
         ("MAXREDIRECTS", str(connection.settings.redirects_max)),
     ]
     if connection.account:

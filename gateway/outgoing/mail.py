@@ -19,7 +19,7 @@ from mailraft.mime.raw_fields import locate_fields
 # RFC 5321 section 4.5.3.1 allows 256 bytes, but SRS and VERP addresses can be longer.
 ADDRESS_MAX_BYTES: Final = 512
 
-OutgoingAction = Literal["redirect", "vacation", "reject", "dsn"]
+OutgoingAction = Literal["redirect", "vacation", "reject", "dsn", "notify"]
 
 
 class NotSentError(Exception):

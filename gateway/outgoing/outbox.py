@@ -182,7 +182,7 @@ class Outbox:
         elif action == "redirect":
             result = "the account has its own copy of the message"
         else:
-            result = "the reply was discarded"
+            result = f"the {'notification' if action == 'notify' else 'reply'} was discarded"
         if self.on_failure is not None:
             subject = f"{action} to {pending}" if pending else action
             await self.on_failure(claim, f"{subject} failed: {reason}; {failures}{result}")

@@ -1,8 +1,11 @@
-"""The commands that change a list of IMAP flags, and the `hasflag` test (RFC 5232)."""
+"""The commands that change a list of IMAP flags, and the `hasflag` test (RFC 5232).
+
+The deprecated extension imapflags (draft-melnikov-sieve-imapflags-03) has the same commands.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from mailraft.sieve.call import Call
@@ -19,9 +22,17 @@ _FLAGS: Final = Parameter("flags", Kind.STRING_LIST)
 
 def _compile_change(call: Call) -> Statement:
     variable = call.variable(_VARIABLE.name) if call.has(_VARIABLE.name) else None
-    get_flags = compile_flags(call, _FLAGS.name)
-    command = call.name
+    return _build_change(call.name, variable, compile_flags(call, _FLAGS.name))
 
+
+def _compile_mark(call: Call) -> Statement:
+    command = "addflag" if call.name == "mark" else "removeflag"
+    return _build_change(command, None, lambda _runtime: ("\\Flagged",))
+
+
+def _build_change(
+    command: str, variable: Variable | None, get_flags: Callable[[Runtime], tuple[str, ...]]
+) -> Statement:
     def change(runtime: Runtime) -> None:
         flags = get_flags(runtime)
         if command == "addflag":
@@ -74,4 +85,13 @@ IMAP4FLAGS: Final = Extension(
         for name in ("setflag", "addflag", "removeflag")
     ),
     tests=(Definition("hasflag", _compile_hasflag, (_VARIABLES, KEYS), MATCH_TAGS),),
+)
+IMAPFLAGS: Final = Extension(
+    "imapflags",
+    commands=(
+        *IMAP4FLAGS.commands,
+        Definition("mark", _compile_mark),
+        Definition("unmark", _compile_mark),
+    ),
+    replaced_by=IMAP4FLAGS.capability,
 )

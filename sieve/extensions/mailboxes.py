@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from mailraft.mime import utf7
 from mailraft.sieve.actions import Store
 from mailraft.sieve.base_language import COPY_TAG
 from mailraft.sieve.call import Call
@@ -50,8 +51,13 @@ def _compile_mailboxexists(call: Call) -> Condition:
 
     def test(runtime: Runtime) -> bool:
         names = get_names(runtime)
-        paths = {mailbox.path for mailbox in _list_mailboxes(runtime, len(names))}
-        return paths.issuperset(map(_normalize_inbox, names))
+        steps = sum(1 + 4 * name.count("&") for name in names)
+        paths = {mailbox.path for mailbox in _list_mailboxes(runtime, steps)}
+        # Delivery also finds a mailbox under its name in modified UTF-7.
+        return all(
+            name in paths or utf7.decode_leniently(name) in paths
+            for name in map(_normalize_inbox, names)
+        )
 
     return test
 

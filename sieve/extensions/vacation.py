@@ -9,7 +9,7 @@ import hashlib
 from typing import Final
 
 from mailraft.sieve.actions import Vacation
-from mailraft.sieve.addresses import normalize_outgoing_address
+from mailraft.sieve.addresses import check_author, normalize_outgoing_address
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
 from mailraft.sieve.errors import ScriptError
@@ -33,7 +33,7 @@ def _compile_vacation(call: Call) -> Statement:
     reason = call.string("reason").map(replace_invalid_octets)
     handle = call.string(":handle", _derive_handle(call)).map(replace_invalid_octets)
     subject = call.string(":subject").map(replace_invalid_octets) if call.has(":subject") else None
-    sender = call.string(":from").map(_check_sender) if call.has(":from") else None
+    sender = call.string(":from").map(check_author) if call.has(":from") else None
     addresses = call.strings(":addresses").map(lambda texts: tuple(map(_extract_address, texts)))
     is_mime = call.has(":mime")
     period_s = None
@@ -71,11 +71,6 @@ def _derive_handle(call: Call) -> str:
         octets = to_octets(call.unexpanded(name))
         digest.update(b"%d:%s" % (len(octets), octets) if call.has(name) else b"-")
     return digest.hexdigest()
-
-
-def _check_sender(text: str) -> str:
-    normalize_outgoing_address(text)
-    return replace_invalid_octets(text)  # The reply also shows the display name.
 
 
 def _extract_address(text: str) -> str:

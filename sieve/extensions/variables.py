@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from typing import Final
+from urllib.parse import quote_from_bytes
 
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
@@ -22,6 +23,7 @@ MODIFIER_TAGS: Final = (
     Tag(":upperfirst", group="case of the first character"),
     Tag(":quotewildcard", group="quoting"),
     Tag(":quoteregex", group="quoting", capability="regex"),
+    Tag(":encodeurl", capability="enotify"),
     Tag(":length"),
 )
 
@@ -49,6 +51,14 @@ def compile_assignment(call: Call) -> Callable[[Runtime, str], None]:
 def _modify(modifier: str, value: str, max_bytes: int) -> str:
     if modifier == ":length":
         return str(len(value))
+    if modifier == ":encodeurl":  # RFC 5435 section 6.
+        encoded = quote_from_bytes(to_octets(value), safe="")
+        if len(encoded) <= max_bytes:
+            return encoded
+        # Truncation must not divide the escapes of one character.
+        return encoded[
+            : next(end for end in range(max_bytes, -1, -1) if _is_boundary(encoded, end))
+        ]
     if modifier in (":quotewildcard", ":quoteregex"):
         specials = _REGEX_SPECIALS if modifier == ":quoteregex" else _WILDCARD_SPECIALS
         quoted = truncate(specials.sub(r"\\\g<0>", value), max_bytes)
@@ -59,6 +69,12 @@ def _modify(modifier: str, value: str, max_bytes: int) -> str:
     end = 1 if modifier.endswith("first") else len(octets)
     changed = octets[:end].lower() if modifier.startswith(":lower") else octets[:end].upper()
     return from_octets(changed + octets[end:])
+
+
+def _is_boundary(encoded: str, index: int) -> bool:
+    """Return whether a character of percent-encoded UTF-8 starts at an index."""
+    is_continuation = encoded.startswith(("%8", "%9", "%A", "%B"), index)
+    return not index or not (is_continuation or "%" in encoded[max(index - 2, 0) : index])
 
 
 def _compile_set(call: Call) -> Statement:

@@ -8,7 +8,7 @@ from typing import Any
 
 from mailraft.cluster.cli.output import Output, emit_json, print_text
 from mailraft.gateway.filtering.dry_run import DryRun
-from mailraft.sieve import Action, MarkDuplicate, Message, Redirect, Reject, Store, Vacation
+from mailraft.sieve import Action, MarkDuplicate, Message, Notify, Redirect, Reject, Store, Vacation
 
 
 def guess_envelope(raw: bytes) -> tuple[str, str]:
@@ -25,7 +25,7 @@ def guess_envelope(raw: bytes) -> tuple[str, str]:
 def print_dry_run(output: Output, run: DryRun, sender: str, recipient: str) -> None:
     """Print the actions of a dry run, one per line or as one JSON document."""
     actions = [_describe_action(each, run.missing_mailboxes) for each in run.result.actions]
-    if all(isinstance(each, Vacation | MarkDuplicate) for each in run.result.actions):
+    if all(isinstance(each, Vacation | Notify | MarkDuplicate) for each in run.result.actions):
         actions.append({"action": "discard"})
     if output is Output.JSON:
         envelope = {"from": sender, "to": recipient}
@@ -69,6 +69,15 @@ def _describe_action(action: Action, missing_mailboxes: Collection[Store]) -> di
                 "from": action.sender,
                 "interval_s": action.interval_s,
                 "reason": action.reason,
+            }
+        case Notify():
+            return {
+                "action": "notify",
+                "address": action.recipient,
+                "subject": action.notification.subject,
+                "from": action.notification.author,
+                "importance": action.notification.importance,
+                "body": action.notification.body,
             }
         case MarkDuplicate():
             return {"action": "duplicate", "lifetime_s": action.lifetime_s}

@@ -87,7 +87,15 @@ def test_reject_conflicts_with_delivery(other):
 
 @pytest.mark.parametrize(
     "address",
-    ["a@b\r\nBcc: c@d", '\\"a\r\nb\\"@c', "a@b, c@d", "<>", "é@b", "a@${hex:00}", "a" * 300 + "@b"],
+    [
+        "a@b\r\nBcc: c@d",
+        '\\"a\r\nb\\"@c',
+        "a@b, c@d",
+        "<>",
+        "a@b\u2603",
+        "a@${hex:00}",
+        "a" * 300 + "@b",
+    ],
     ids=lambda address: ascii(address)[:20],
 )
 def test_an_invalid_redirect_address_is_an_error(address):

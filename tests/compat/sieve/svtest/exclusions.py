@@ -14,10 +14,10 @@ from pathlib import Path
 from mailraft.sieve.syntax import CommandNode, StringsNode, TagNode
 
 _OTHER_EXTENSION = re.compile(
-    r'"(enotify|extlists|(?:mbox|server)metadata|vnd\.dovecot\.(?!testsuite)\w+)"'
+    r'"(extlists|(?:mbox|server)metadata|vnd\.dovecot\.(?!testsuite)\w+)"'
 )
 # These directories test an extension as a whole, even where a file does not require it.
-_OTHER_DIRECTORIES = ("enotify", "extlists", "metadata", "vnd.dovecot", "extprograms")
+_OTHER_DIRECTORIES = ("extlists", "metadata", "vnd.dovecot", "extprograms")
 
 
 def find_exclusion(path: Path, relative: Path, case: CommandNode) -> str:

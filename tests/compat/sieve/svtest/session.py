@@ -16,6 +16,7 @@ from mailraft import sieve
 from mailraft.gateway.mailboxes import names
 from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail
+from mailraft.gateway.outgoing.notification import compose_notification
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
 from mailraft.gateway.outgoing.vacation import compose_vacation
@@ -208,6 +209,8 @@ class Session:
                 self._sent.append(replace(mail, content=mail.content + self._raw[len(header) :]))
             elif isinstance(action, sieve.Vacation):
                 self._sent.append(compose_vacation(action, incoming, policy))
+            elif isinstance(action, sieve.Notify):
+                self._sent.append(compose_notification(action, incoming, policy))
             elif isinstance(action, sieve.Reject):
                 self._sent.append(compose_rejection(action, incoming, policy))
 
