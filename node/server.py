@@ -208,7 +208,7 @@ class NodeServer:
                 self._space,
                 metrics.peer_transport,
             )
-            self._audit = AuditLog(options.audit_file)
+            self._audit = AuditLog(options.audit_file, account_key=options.account_key)
             self._frames = FrameReceiver(maps, runtime, self._clocks, self._streams.reconnect_now)
             self._listener = PeerListener(
                 self._frames, options.credentials, self._audit.record, options.connections_max

@@ -97,12 +97,14 @@ class Redactor:
             yield json.dumps({"left_out": omitted, "why": "lines that are not JSON objects"})
 
     def redact_audit_log(self, redact_log: Iterable[str]) -> Iterator[str]:
-        """Redact the lines of an audit log, replacing callers and omitting the rejection
-        reasons.
+        """Redact the lines of an audit log, replacing callers and accounts, and omitting the
+        rejection reasons.
         """
         for line in self.redact_log(redact_log):
             entry = json.loads(line)
             entry.pop("reason", None)
+            if entry.get("account"):
+                entry["account"] = self._make_pseudonym("name", str(entry["account"]))
             for name in _CALLER_FIELDS:
                 if entry.get(name):
                     role, _, rest = str(entry[name]).partition("/")

@@ -82,8 +82,8 @@ def run_node(settings: NodeSettings) -> int:
 def run_router(settings: RouterSettings) -> int:
     """Run a router until it receives a stop signal, and return the exit status."""
     check_extras(settings)
-    _configure_logs(settings, process="router")
-    return _run(_serve(lambda: _RouterProcess(settings), settings))
+    key = _configure_logs(settings, process="router")
+    return _run(_serve(lambda: _RouterProcess(settings, key), settings))
 
 
 def run_gateway(settings: GatewaySettings) -> int:
@@ -239,9 +239,9 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
 class _RouterProcess:
     """Adapts a router to the ManagedServer interface."""
 
-    def __init__(self, settings: RouterSettings) -> None:
+    def __init__(self, settings: RouterSettings, account_key: bytes) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._settings = settings
+        self._settings, self._account_key = settings, account_key
         self._map = mapfile.load(settings.map_file)
         self._credentials = load_credentials(settings)
         self._running: RouterServer | None = None
@@ -265,6 +265,7 @@ class _RouterProcess:
             zone=self._settings.zone,
             calls_max=self._settings.calls_max,
             audit_file=self._settings.audit_file,
+            account_key=self._account_key,
             connections_max=self._settings.connections_max,
             caller_limits=build_caller_limits(self._settings),
         )

@@ -6,6 +6,7 @@ A router's only state is the cluster map and its connections, so any number of r
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
@@ -104,6 +105,7 @@ async def serve(
     zone: str = "",
     calls_max: int = CALLS_MAX,
     audit_file: Path | None = None,
+    account_key: bytes = b"",
     connections_max: int = wire_credentials.CONNECTIONS_MAX,
     caller_limits: CallerLimits | None = None,
 ) -> RouterServer:
@@ -120,6 +122,7 @@ async def serve(
         zone: The zone in which the router runs, named as in the nodes' settings.
         calls_max: The number of concurrent calls beyond which requests get OVERLOADED.
         audit_file: The audit log file. With None, audit records go to the ordinary log.
+        account_key: The key that hashes account ids in the ordinary log. By default it is random.
         connections_max: The number of connections beyond which new connections are closed.
         caller_limits: The limits that apply to each caller. None selects the defaults.
     """
@@ -130,7 +133,7 @@ async def serve(
     if registry is not None:
         registry.register(DispatchCollector(lambda: dispatcher))
     interceptor = Interceptor(
-        AuditLog(audit_file).record,
+        AuditLog(audit_file, account_key=account_key or secrets.token_bytes(32)).record,
         CallerLimiter(caller_limits or CallerLimits()),
         (calls.on_call_end, SlowLog(slow_call_ms, "nodes").on_call_end),
         (calls.on_stream_start,),

@@ -11,14 +11,15 @@ from __future__ import annotations
 import enum
 import functools
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-from mailraft.v1 import batch_pb2
+from mailraft.internal.v1 import pack_service_pb2
+from mailraft.v1 import batch_pb2, session_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
-from mailraft.wire import errors, method_policies
+from mailraft.wire import errors, limits, method_policies
 from mailraft.wire.server import account_scope
 from mailraft.wire.server.account_scope import AccountScope
 
@@ -226,28 +227,61 @@ def authorize_method(
     return caller
 
 
-def authorize_request(method: str, caller: Principal | None, request: Any) -> list[str]:
-    """Authorize the items of a batch, and return the gRPC paths to write to the audit log.
+class AuditedCall(NamedTuple):
+    """The gRPC path of a call or batch item for the audit log, and the account that it names."""
 
-    For a request that is not a batch, only the audit paths are computed. Raises
+    method: str
+    account: str
+
+
+def authorize_request(method: str, caller: Principal | None, request: Any) -> list[AuditedCall]:
+    """Authorize the items of a batch, and return the calls to write to the audit log.
+
+    For a request that is not a batch, only the audited calls are computed. Raises
     MethodNotAllowedError if the caller's role may not make one of the calls in a batch.
     """
     if caller is None:
         return []
-    paths = [method]
+    calls = [(method, request)]
     if isinstance(request, batch_pb2.ExecuteRequest):
-        fields = (item.WhichOneof("request") for item in request.items)
-        paths = [_BATCH_ITEM_PATHS[field] for field in fields if field is not None]
-        for path in paths:
+        calls = [
+            (_BATCH_ITEM_PATHS[field], getattr(item, field))
+            for item in request.items
+            if (field := item.WhichOneof("request")) is not None
+        ]
+        for path, _ in calls:
             if caller.role not in TABLE[path]:
                 raise errors.MethodNotAllowedError(f"the role {caller.role} may not call {path}")
-    audited = [path for path in paths if path in _ALWAYS_AUDITED]
+    audited = _select_calls(calls, _ALWAYS_AUDITED)
     if caller.role is Role.OPERATOR:
-        audited += sorted(_AUDITED_FOR_OPERATORS.intersection(paths))
-    elif caller.role is Role.GATEWAY and _CREATE_ACCOUNT in paths:
+        audited += sorted(set(_select_calls(calls, _AUDITED_FOR_OPERATORS)))
+    elif caller.role is Role.GATEWAY and (creations := _select_calls(calls, (_CREATE_ACCOUNT,))):
         _require_default_accounts(request)
-        audited += [path for path in paths if path == _CREATE_ACCOUNT]
+        audited += creations
     return audited
+
+
+def _select_calls(calls: Iterable[tuple[str, Any]], paths: Container[str]) -> list[AuditedCall]:
+    return [
+        AuditedCall(path, account)
+        for path, request in calls
+        if path in paths
+        for account in list_named_accounts(request)
+    ]
+
+
+def list_named_accounts(request: Any) -> list[str]:
+    """Return the accounts, the alias or the account pattern that a request names, or [""].
+
+    The request has not been validated yet, so each name is cut off at the longest valid length.
+    """
+    if isinstance(request, session_pb2.QueryGatewayRequest):
+        names = [request.query.account_pattern]
+    elif isinstance(request, pack_service_pb2.MoveMessagesRequest):
+        names = [each.account_id for each in request.accounts]
+    else:
+        names = [getattr(request, "account_id", "")]
+    return [name[: limits.ACCOUNT_ID_MAX_BYTES] for name in names] or [""]
 
 
 def _require_default_accounts(request: Any) -> None:
@@ -278,4 +312,5 @@ class AuditEntry:
     caller: Principal | str | None
     peer: str  # This is the caller's network address in gRPC's notation.
     denial_reason: str = ""  # This is the reason for a denial, or empty if the call was allowed.
-    account: str = ""  # This is the account as which a master user logs in.
+    # This is the account or alias that the call names, or the one that a master user opens.
+    account: str = ""

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from mailraft.wire.server.access import AuditEntry
+from mailraft.wire.server.call_stats import pseudonymize
 
 DENIALS_PER_S = 100
 
@@ -25,10 +26,18 @@ log = logging.getLogger(__name__)
 class AuditLog:
     """Writes audit entries to a file, or to the process log if `path` is None.
 
-    `now_s` is a monotonic clock for the rate limit on denials.
+    In the process log, accounts appear as their hash under `account_key`, if that is given. `now_s`
+    is a monotonic clock for the rate limit on denials.
     """
 
-    def __init__(self, path: Path | None, *, now_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        path: Path | None,
+        *,
+        account_key: bytes | None = None,
+        now_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._account_key = account_key
         self._path, self._now_s = path, now_s
         self._tokens = float(DENIALS_PER_S)
         self._refilled_s = now_s()
@@ -55,6 +64,8 @@ class AuditLog:
         }
         self.omitted = 0
         if self._path is None:
+            if entry.account and self._account_key is not None:
+                line["account"] = pseudonymize(entry.account, self._account_key)
             log.warning("audit", extra=line)
             return
         try:

@@ -211,14 +211,14 @@ class _InterceptedMethod:
                     self._path, presented, context.invocation_metadata() or ()
                 )
             access.set_caller(caller)
-            if self._operator_only:
-                self._server.record(AuditEntry(self._path, caller, context.peer()))
             usage = callers.get_usage(presented)
             # gRPC's own size limit is set for nodes, which send each other larger messages.
             from_node = presented is not None and presented.role is Role.NODE
             bytes_max = None if from_node else _REQUEST_MAX_BYTES
             open_call = callers.open(usage, self._admission, streaming=self._streaming)
             if self._client_streaming:
+                if self._operator_only:
+                    self._record(None, caller, context)
                 return open_call, self._open_request_stream(context, usage, bytes_max), None
             is_tunneled = isinstance(context, tunnel.TunneledCall)
             raw = (
@@ -227,20 +227,21 @@ class _InterceptedMethod:
             callers.take(usage, "bytes", len(raw))
             open_call.hold(len(raw))
             request = self._parse(raw)
+            if self._operator_only:
+                self._record(request, caller, context)
             audited = access.authorize_request(self._path, caller, request)
             _charge_items(callers, usage, request)
             merge_denials = None
             if caller is not None and caller.accounts.is_limited and request is not raw:
                 request, merge_denials = self._filter_request(request, caller, context)
                 audited = access.authorize_request(self._path, caller, request)
-            for path in audited:
-                self._server.record(AuditEntry(path, caller, context.peer()))
+            for path, account in audited:
+                self._server.record(AuditEntry(path, caller, context.peer(), account=account))
         except errors.MailraftError as error:
-            raw, request = b"", None  # The exception that abort raises keeps this frame alive.
             self._server.end(ServedCall(self._name, code=error.code.name))
             if isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError):
-                entry = AuditEntry(self._path, caller, context.peer(), error.message)
-                self._server.record(entry)
+                self._record(request, caller, context, error.message)
+            raw, request = b"", None  # The exception that abort raises keeps this frame alive.
             if open_call is None:
                 await drain(read_raw_requests(context))
             else:
@@ -251,6 +252,14 @@ class _InterceptedMethod:
                 open_call.close()
             raise
         return open_call, request, merge_denials
+
+    def _record(
+        self, request: Any, caller: Principal | None, context: Any, denial_reason: str = ""
+    ) -> None:
+        """Write an audit entry for each account of a request, which is None if it was not read."""
+        for account in access.list_named_accounts(request):
+            entry = AuditEntry(self._path, caller, context.peer(), denial_reason, account)
+            self._server.record(entry)
 
     def _open_request_stream(
         self, context: Any, usage: CallerUsage | None, bytes_max: int | None

@@ -130,7 +130,7 @@ def tail(
     lines = [each for each in lines if each["outcome"] == "refused" or not refused]
     lines.sort(key=lambda each: str(each["time"]))
     columns = ["time", "server", "outcome", "caller", "method", "reason", "peer"]
-    if any("account" in each for each in lines[-count:]):  # Only a master user's login has one.
+    if any("account" in each for each in lines[-count:]):
         columns.append("account")
     rows = [tuple(str(each.get(name, "")) for name in columns) for each in lines[-count:]]
     emit(output, lines[-count:], tuple(name.upper() for name in columns), rows)

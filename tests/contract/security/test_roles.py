@@ -24,7 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.ops.certs import authority
-from mailraft.v1 import account_pb2, batch_pb2
+from mailraft.v1 import account_pb2, batch_pb2, login_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import PRINCIPAL_KEY, TABLE, Principal, Role, parse_role
@@ -216,7 +216,7 @@ def sign_certificate(
 
 
 async def test_denials_and_operator_actions_are_audited(ports: ServingPorts) -> None:
-    """The audit log records the caller, method and reason, but nothing from the request."""
+    """The audit log records the caller, method and reason, but does not read a denied request."""
     request = account_pb2.GetAccountRequest(account_id="somebody@example.org").SerializeToString()
     for name, path, body in (
         ("auditor", "/mailraft.v1.AccountService/GetAccount", request),
@@ -267,7 +267,7 @@ async def test_operator_reads_are_audited(ports: ServingPorts) -> None:
             "DownloadBlob",
             "GetBlob",
         ]
-        assert "somebody" not in (ports.directory / f"{port}.audit.jsonl").read_text()
+        assert entries[-1]["account"] == "somebody@example.org"
 
 
 ACCOUNT_TAKEOVER_CALLS = (
@@ -303,6 +303,30 @@ async def test_account_management_is_denied_or_audited(
                 assert (ROLE_DENIAL_TEXT in response) is (outcome == "refused"), (port, path)
                 [line] = ports.read_audit_log(port)[before:]
                 assert (line["outcome"], line["caller"].partition("/")[2]) == (outcome, name)
+
+
+async def test_audit_entries_name_their_account(ports: ServingPorts) -> None:
+    """Every audited call names its account, also an operator's call and each item of a batch."""
+    login = "/mailraft.v1.LoginService"
+    batch = batch_pb2.ExecuteRequest()
+    batch.items.add().delete_account.account_id = "anna"
+    batch.items.add().delete_account.account_id = "b" * 10_000
+    secret = login_pb2.SetPasswordRequest(account_id="anna", hash="{PLAIN}geheim")
+    calls = {
+        f"{login}/SetPassword": secret,
+        f"{login}/ExportPasswords": login_pb2.ExportPasswordsRequest(account_id="ben"),
+        "/mailraft.v1.BatchService/Execute": batch,
+    }
+    for port, address in ports.addresses.items():
+        (ports.directory / f"{port}.audit.jsonl").touch()
+        before = len(ports.read_audit_log(port))
+        async with open_channel(address, Credentials(ports.certs, "admin")) as channel:
+            for path, request in calls.items():
+                raw = request.SerializeToString()
+                await probe_rpc(channel, path, request=raw, within_s=DENIAL_TIMEOUT_S)
+        entries = ports.read_audit_log(port)[before:]
+        assert [each["account"] for each in entries] == ["anna", "ben", "anna", "b" * 255]
+        assert "geheim" not in str(entries)
 
 
 async def test_old_role_names_are_accepted() -> None:

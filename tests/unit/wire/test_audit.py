@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+from mailraft.cluster.doctor.redaction import Redactor
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.audit import DENIALS_PER_S, AuditLog
+from mailraft.wire.server.call_stats import pseudonymize
 
 CALLER = Principal(Role.OPERATOR, "admin")
 METHOD = "/mailraft.v1.AdminService/MoveShard"
@@ -113,3 +115,11 @@ def test_process_log_is_used_without_a_file(caplog: pytest.LogCaptureFixture) ->
     (record,) = caplog.records
     assert record.getMessage() == "audit"
     assert record.__dict__["reason"] == "no certificate was presented"
+
+
+def test_accounts_are_hashed_outside_the_audit_file(caplog: pytest.LogCaptureFixture) -> None:
+    """An account's name appears neither in the process log nor in a debug bundle."""
+    AuditLog(None, account_key=b"key").record(AuditEntry(METHOD, CALLER, "peer", account="anna"))
+    assert caplog.records[-1].__dict__["account"] == pseudonymize("anna", b"key")
+    [line] = Redactor({}).redact_audit_log([json.dumps({"account": "anna"})])
+    assert json.loads(line)["account"].startswith("name-")
