@@ -209,7 +209,7 @@ class Gateway:
             "postfix_policy": (options.postfix_policy, policy.serve),
         }
         bound_addresses = await self._listeners.open(listeners)
-        self._session_control.start(address for address, _ in listeners.values())
+        self._session_control.start([address for address, _ in listeners.values()], options.domains)
         self._queue.start()
         return bound_addresses
 

@@ -198,6 +198,7 @@ MOVED_MODULES = {
     "cluster.ops.domains": "accounts.renaming.domains",
     "cluster.ops.dry_run": "accounts.dry_run",
     "cluster.ops.export_report": "accounts.export_report",
+    "cluster.ops.gateway_sessions": "accounts.logins.gateway_sessions",
     "cluster.ops.local": "cluster.local",
     "cluster.ops.local.child": "cluster.local.child",
     "cluster.ops.local.cluster": "cluster.local.cluster",

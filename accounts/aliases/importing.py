@@ -18,6 +18,7 @@ from mailraft.accounts.aliases import table as alias_table
 from mailraft.accounts.aliases.alias_file import AliasLine
 from mailraft.accounts.aliases.references import list_entries
 from mailraft.accounts.aliases.table import InvalidAliasError
+from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import ProgressBar
@@ -83,6 +84,12 @@ class AliasImport:
         planned = await self._plan(lines, addresses.directory)
         if not self._force:
             planned = await self._check(planned, addresses)
+        new_names = NewNameCheck(self._client, entries)
+        for each in planned:
+            new_names.assume(each.entry)  # An alias may lead to one that a later line defines.
+        for each in planned:
+            for warning in await new_names.check_alias(each.entry):
+                self._add_notice(each.source, f"warning: {warning}")
         bar.advance(len(lines) - len(planned))
         await run_concurrently(
             (partial(self._store, each, bar) for each in planned), CONCURRENT_WRITES

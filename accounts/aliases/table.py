@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import (
@@ -18,6 +18,7 @@ from mailraft.accounts.addresses.syntax import (
     is_valid_domain,
 )
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
+from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError, ExitCode
 from mailraft.wire import errors, limits
@@ -37,10 +38,12 @@ async def set_alias(
     *,
     force: bool = False,
     dry_run: bool = False,
+    warn: Callable[[str], None] | None = None,
 ) -> str:
     """Create or replace an alias and return its name, in the existing spelling if there is one.
 
-    Raises InvalidAliasError, or AccountExistsError if the alias would shadow an account.
+    `warn` is called for each other name with which the alias competes for an address. Raises
+    InvalidAliasError, or AccountExistsError if an account has the same name.
     """
     domain = MailAddress.parse(name).domain
     addresses = AddressResolver(client, [domain] if domain else [])
@@ -49,6 +52,9 @@ async def set_alias(
         await check_targets(addresses, entry)
     if not dry_run:
         await store_entry(client, entry)
+    if warn is not None:
+        for warning in await NewNameCheck(client).check_alias(entry):
+            warn(warning)
     return entry.name
 
 

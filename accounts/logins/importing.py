@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from mailraft.accounts.logins.passwd_file import PasswdEntry
+from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient, Consistency
 from mailraft.passwords import hashes as passwords
 from mailraft.wire import errors, feature_levels, limits
@@ -45,6 +46,8 @@ class AccountImportReport:
     refused: list[LineRemark] = field(default_factory=list)
     # Lines that were handled as Dovecot handles them, but in a way that may surprise the operator.
     notices: list[LineRemark] = field(default_factory=list)
+    # The effects of the new accounts on the mail and logins of other names.
+    warnings: list[str] = field(default_factory=list)
 
 
 class AccountImport:
@@ -54,6 +57,7 @@ class AccountImport:
         self._client, self._create, self._dry_run = client, create, dry_run
         self._report = AccountImportReport()
         self._level = feature_levels.FIRST
+        self._new_names = NewNameCheck(client)
 
     async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
         """Import all entries. Raises MailraftError if the cluster fails."""
@@ -102,6 +106,7 @@ class AccountImport:
         self._report.passwords += bool(stored)
         if not exists:
             self._report.created.append(account)
+            self._report.warnings += await self._new_names.check_account(account)
         if self._disables(entry):
             suffix = "" if stored else " without a password"
             self._add_notice(entry, f"imported as disabled{suffix}, because {entry.locked}")

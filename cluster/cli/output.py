@@ -8,7 +8,7 @@ import enum
 import json
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Annotated
 
@@ -70,6 +70,12 @@ def _escape_control_characters(line: str) -> str:
 def print_text(text: str, *, err: bool = False) -> None:
     """Print human-readable text, replacing control characters that untrusted input may contain."""
     typer.echo(sanitize(text, keep="\n"), err=err)
+
+
+def print_warnings(warnings: Iterable[str]) -> None:
+    """Print each warning to standard error, in every output format."""
+    for warning in warnings:
+        print_text(f"warning: {warning}", err=True)
 
 
 def print_result(output: Output, line: str, value: object, *, dry: bool = False) -> None:

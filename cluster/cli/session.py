@@ -31,7 +31,7 @@ from mailraft.cluster.cli.output import (
     print_result,
     report_errors,
 )
-from mailraft.cluster.errors import ExitCode, NotConfirmedError
+from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError
 from mailraft.common.progress import show_steps
 
 if TYPE_CHECKING:
@@ -123,6 +123,13 @@ class CommandSession:
         client = self._resolve_admin().client()
         self._exit_stack.push_async_exit(client)
         return client
+
+    def find_admin_client(self) -> AsyncClient | None:
+        """Return a client with the admin certificate, or None if that certificate is missing."""
+        try:
+            return self.admin_client
+        except ClusterError:
+            return None
 
     @cached_property
     def operator(self) -> AdminClient:

@@ -7,7 +7,7 @@ import hashlib
 import os
 import secrets
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.common.watching import AccountWatchRegistry
@@ -17,6 +17,7 @@ from mailraft.gateway.sessions.queries import QueryExecutor
 from mailraft.gateway.sessions.registry import SessionRegistry
 from mailraft.gateway.sessions.revocation import RevocationMonitor
 from mailraft.v1 import session_pb2
+from mailraft.wire import limits
 
 
 class SessionControl:
@@ -35,16 +36,18 @@ class SessionControl:
         self._channel: RelayChannel | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self, addresses: Iterable[str]) -> None:
+    def start(self, addresses: Iterable[str], domains: Sequence[str] = ()) -> None:
         """Start the background tasks.
 
-        The addresses of the gateway's listeners identify it after a crash and a restart.
+        The addresses of the gateway's listeners identify it after a crash and a restart. Its
+        local `domains` are reported to administrative tools.
         """
         gateway = session_pb2.GatewayInstance(
             id=secrets.token_hex(16),
             host=socket.gethostname(),
             pid=os.getpid(),
             restart_key=hashlib.sha256(repr(sorted(addresses)).encode()).hexdigest(),
+            domains=domains if len(domains) <= limits.GATEWAY_DOMAINS_MAX else (),
         )
         self._channel = RelayChannel(self._client, gateway, self._queries.execute)
         jobs = (self._channel.run(), self._revocations.sweep(), self.last_logins.run())

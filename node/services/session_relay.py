@@ -16,7 +16,7 @@ from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall, NodeBackend
 from mailraft.v1 import common_pb2
 from mailraft.v1 import session_pb2 as pb
-from mailraft.wire import errors, feature_levels
+from mailraft.wire import errors, feature_levels, limits
 
 GATEWAYS_MAX: Final = 1_024
 CALLS_PER_GATEWAY_MAX: Final = 64
@@ -152,6 +152,12 @@ class SessionRelay:
         validate.check_size(instance.id, "gateway.id", _NAME_MAX_BYTES)
         validate.check_size(instance.host, "gateway.host", _NAME_MAX_BYTES)
         validate.check_size(instance.restart_key, "gateway.restart_key", _NAME_MAX_BYTES, minimum=0)
+        if len(instance.domains) > limits.GATEWAY_DOMAINS_MAX:
+            raise validate.bad_field_error(
+                "gateway.domains", f"must have at most {limits.GATEWAY_DOMAINS_MAX} entries"
+            )
+        for domain in instance.domains:
+            validate.check_size(domain, "gateway.domains", _NAME_MAX_BYTES, minimum=0)
         gateway = self._gateways.get(instance.id)
         if gateway is None:
             self._remove_expired()

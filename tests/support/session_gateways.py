@@ -9,8 +9,8 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
+from mailraft.accounts.logins.gateway_sessions import query_gateways
 from mailraft.client import AsyncClient
-from mailraft.cluster.ops.gateway_sessions import query_gateways
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.v1 import session_pb2
 

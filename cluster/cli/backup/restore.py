@@ -131,7 +131,7 @@ async def restore_account(
         )
     line += f" in {time.monotonic() - start_s:.1f} s"
     session.print_result(line, asdict(result), dry=dry_run)
-    await references.warn_of_stale(await references.load_for_warnings(session), result.account_id)
+    await references.warn_of_stale(session, result.account_id)
     _report_problems(session, result.notes, result.damaged)
 
 

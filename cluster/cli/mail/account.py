@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,13 +10,15 @@ import typer
 
 from mailraft.accounts.dry_run import check_new_account
 from mailraft.cluster.backup.time_format import format_time
-from mailraft.cluster.cli.mail import login, lookup, references, renaming, sessions, tables
+from mailraft.cluster.cli.describe import format_size
+from mailraft.cluster.cli.mail import bulk, login, lookup, references, renaming, sessions, tables
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
     emit,
     print_result,
     print_text,
+    print_warnings,
     report_errors,
 )
 from mailraft.cluster.cli.password_input import PasswordStdinOption
@@ -25,12 +26,10 @@ from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
 from mailraft.common.progress import show_progress
-from mailraft.wire import feature_levels
-from mailraft.wire.limits import PAGE_SIZE_MAX
 
 if TYPE_CHECKING:
     from mailraft.accounts.aliases.references import AliasChange
-    from mailraft.client import AsyncClient
+    from mailraft.accounts.management import AccountLimits, UpdatedAccount
     from mailraft.v1 import account_pb2
 
 app = typer.Typer(
@@ -48,7 +47,10 @@ MaxBytesOption = Annotated[
         help="Storage quota, for example 5G; 0 means unlimited.",
     ),
 ]
-HEADERS = ("ACCOUNT", "MESSAGES", "QUOTA", "BYTES", "QUOTA", "MAILBOXES", "LOGIN", "LAST-LOGIN")
+HEADERS = (
+    *("ACCOUNT", "MESSAGES", "MAX-MESSAGES", "SIZE", "MAX-SIZE", "USED"),
+    *("MAILBOXES", "LOGIN", "LAST-LOGIN"),
+)
 
 
 @app.command()
@@ -66,27 +68,26 @@ async def create(
     """Create an account with its INBOX.
 
     Without --max-bytes and --max-messages, the account gets the quota of the cluster settings
-    default_max_bytes and default_max_messages.
+    default_max_bytes and default_max_messages. A warning names each account or alias that loses an
+    address to the new account, or keeps one from it.
 
     Example: mailraft account create alice --max-bytes 5G
     """
+    from mailraft.accounts.management import AccountLimits, create_account
+
     hashed = login.read_hash(account, stdin=True) if password_stdin else ""
-    aliases = await references.load_for_warnings(session)
+    wanted = AccountLimits(max_bytes, max_messages)
+    created = await create_account(
+        session.client, account, wanted, password_hash=hashed, dry_run=dry_run
+    )
     if dry_run:
-        await check_new_account(session.client, account)
         quota = {"max_bytes": max_bytes, "max_messages": max_messages}
         values = "".join(f" {name}={value}" for name, value in quota.items() if value is not None)
         document = {"account": account, **quota, "dry_run": True}
         session.print_result(f"created {account}{values}", document, dry=True)
-        await references.warn_of_inherited(aliases, [account])
-        return
-    created = await session.client.create_account(
-        account, max_bytes=max_bytes, max_messages=max_messages
-    )
-    if hashed:
-        await session.client.set_password(account, hashed)
-    _print_account(session, created)
-    await references.warn_of_inherited(aliases, [account])
+    else:
+        _print_account(session, created.account)
+    print_warnings(created.warnings)
 
 
 @app.command("list")
@@ -114,22 +115,16 @@ async def list_(
 ) -> None:
     """List accounts with their quotas, usage and last logins.
 
+    USED is the share of the size quota or of the message quota, whichever is larger.
+
     Example: mailraft account list 'team-*'
     """
-    if unused_since is not None:  # Without recorded logins, every account would appear unused.
-        level = (await session.client.capabilities()).feature_level
-        feature_levels.require(feature_levels.SESSIONS, level)
-    accounts = [
-        _to_json(each)
-        async for each in session.client.list_accounts(page_size=PAGE_SIZE_MAX)
-        if fnmatchcase(each.account_id, pattern)
-        and (each.disabled or not disabled)
-        and (
-            unused_since is None or (each.last_login_time_ms or each.created_time_ms) < unused_since
-        )
-    ]
-    accounts.sort(key=lambda each: str(each["account"]))
-    emit(session.output, accounts, HEADERS, [_format_row(each) for each in accounts])
+    from mailraft.accounts.management import list_accounts
+
+    accounts = await list_accounts(
+        session.client, pattern, unused_since_ms=unused_since, only_disabled=disabled
+    )
+    emit(session.output, [*map(_to_json, accounts)], HEADERS, [*map(_format_row, accounts)])
 
 
 @app.command()
@@ -146,7 +141,7 @@ async def show(session: CommandSession, account: AccountArgument) -> None:
 @client_command
 async def update(
     session: CommandSession,
-    account: AccountArgument,
+    account: bulk.OptionalAccountArgument = None,
     max_bytes: MaxBytesOption = None,
     max_messages: Annotated[
         int | None, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
@@ -160,31 +155,61 @@ async def update(
             "cluster setting.",
         ),
     ] = None,
+    every: bulk.AllOption = False,
+    match: bulk.MatchOption = None,
+    yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Change an account's quota or undelete window.
+    """Change the quota or undelete window of one account or of many.
 
     Values that are not specified stay unchanged. If a quota is below the current usage, new mail is
     rejected but nothing is removed.
 
     Example: mailraft account update alice --max-bytes 10G
+
+    Example: mailraft account update --match '*@example.org' --max-bytes 10G --yes
     """
-    if (max_bytes, max_messages, undelete_window) == (None, None, None):
+    from mailraft.accounts.management import AccountLimits, update_limits
+
+    wanted = AccountLimits(max_bytes, max_messages, undelete_window)
+    if wanted == AccountLimits():
         raise SettingsError("nothing to change", "see: mailraft account update --help")
-    if dry_run:
-        before = _to_json(await session.client.get_account(account))
-        options = {"max_bytes": max_bytes, "max_messages": max_messages}
-        after = before | {name: value for name, value in options.items() if value is not None}
-        quota = " ".join(f"{name}={after[name]}" for name in options)
-        session.print_result(f"{account} {quota}", after, dry=True)
+    if (pattern := bulk.choose_pattern(every=every, match=match)) is not None:
+        if account is not None:
+            raise SettingsError(
+                "an account cannot be combined with --all or --match", "omit one of them"
+            )
+        await _update_accounts(session, pattern, wanted, yes=yes, dry_run=dry_run)
         return
-    changed = await session.client.update_account(
-        account,
-        max_bytes=max_bytes,
-        max_messages=max_messages,
-        undelete_window_ms=undelete_window,
-    )
-    _print_account(session, changed)
+    account = bulk.require_account(account)
+    after = (await update_limits(session.client, account, wanted, dry_run=dry_run)).after
+    if dry_run:
+        quota = f"max_bytes={after.quota.max_bytes} max_messages={after.quota.max_messages}"
+        session.print_result(f"{account} {quota}", _to_json(after), dry=True)
+    else:
+        _print_account(session, after)
+
+
+async def _update_accounts(
+    session: CommandSession, pattern: str, wanted: AccountLimits, *, yes: bool, dry_run: bool
+) -> None:
+    from mailraft.accounts.management import update_limits
+
+    async def update_one(account: str) -> UpdatedAccount:
+        return await update_limits(session.client, account, wanted, dry_run=dry_run)
+
+    accounts = await bulk.require_accounts(session, pattern)
+    session.confirm(f"Change the limits of {len(accounts)} accounts?", yes=yes or dry_run)
+    run = bulk.BulkRun(session)
+    updates = (await run.run("updated", accounts, update_one)).values()
+    document = {
+        "accounts": [_to_json(after) | {"before": _to_json(before)} for before, after in updates],
+        "failed": run.describe_failures(),
+        "dry_run": dry_run,
+    }
+    session.print_result(f"updated accounts={len(updates)}", document, dry=dry_run)
+    session.print_table(HEADERS, [_format_row(each.after) for each in updates])
+    run.exit_if_failed()
 
 
 @app.command()
@@ -213,7 +238,7 @@ async def rename(
     aliases = await references.load(session, domains or ())
     changes: Sequence[AliasChange] = await aliases.plan_rename(account, new)
     await references.warn_of_ambiguous(aliases, account)
-    await references.warn_of_inherited(aliases, [new])
+    await references.warn_of_new_account(session, new, replacing=account)
     session.confirm(f"Rename {account} with {count} messages to {new}?", yes=yes or dry_run)
 
     async def plan_aliases() -> Sequence[AliasChange]:
@@ -251,52 +276,25 @@ async def delete(
 
     Example: mailraft account delete alice
     """
-    existing = await session.client.get_account(account)
-    count = existing.usage.messages
-    aliases = await references.load(session, domains or ())
-    changes = await aliases.plan_deletion(account)
-    await references.warn_of_ambiguous(aliases, account)
-    if queued_mails := await _count_queued_mails(session.client, existing):
-        print_text(
-            f"warning: deleting {account} discards {queued_mails} queued outgoing mails; "
-            f"see: mailraft queue list --account {account}",
-            err=True,
-        )
+    from mailraft.accounts.deletion import AccountDeletion
+
+    deletion = await AccountDeletion.plan(session.client, account, domains or ())
+    print_warnings(deletion.warnings)
+    count = deletion.account.usage.messages
     session.confirm(f"Permanently delete {account} with {count} messages?", yes=yes or dry_run)
     if not dry_run:
-        # The aliases come first, so that the command can be repeated if it is interrupted.
         try:
-            for change in changes:
-                await change.apply(session.client)
-            await session.client.for_incarnation(account, existing.incarnation).delete_account(
-                account, force=bool(count)
-            )
+            await deletion.run(session.client)
         except BaseException:
-            for change in changes:
-                before = " ".join(change.holder.targets)
-                print_text(
-                    f"the alias {change.holder.name} may have been changed; its targets were: "
-                    f"{before}",
-                    err=True,
-                )
+            for line in deletion.describe_interruption():
+                print_text(line, err=True)
             raise
-    document = _to_json(existing) | {
-        "aliases": references.describe(changes),
-        "queued_mails": queued_mails,
+    document = _to_json(deletion.account) | {
+        "aliases": references.describe(deletion.alias_changes),
+        "queued_mails": deletion.queued_mails,
     }
     session.print_result(f"deleted {account} messages={count}", document, dry=dry_run)
-    references.show(session, changes)
-
-
-async def _count_queued_mails(client: AsyncClient, account: account_pb2.Account) -> int:
-    from mailraft.accounts.documents import is_queued_mail
-    from mailraft.accounts.queue.entries import PREFIX
-
-    # A cluster that is older than 0.5.0 reports no documents, and cannot list them.
-    if not account.documents:
-        return 0
-    listing = client.list_documents(account.account_id, PREFIX, page_size=PAGE_SIZE_MAX)
-    return sum([is_queued_mail(each.name) async for each in listing])
+    references.show(session, deletion.alias_changes)
 
 
 app.command("password")(login.password)
@@ -374,8 +372,7 @@ async def locate(session: CommandSession, account: AccountArgument) -> None:
 
 
 def _print_account(session: CommandSession, account: account_pb2.Account) -> None:
-    document = _to_json(account)
-    emit(session.output, document, HEADERS, [_format_row(document)])
+    emit(session.output, _to_json(account), HEADERS, [_format_row(account)])
 
 
 def _to_json(account: account_pb2.Account) -> dict[str, object]:
@@ -392,13 +389,19 @@ def _to_json(account: account_pb2.Account) -> dict[str, object]:
     }
 
 
-def _format_row(document: dict[str, object]) -> list[object]:
-    cells = {
-        key: value or "-" if key.startswith("max_") else value for key, value in document.items()
-    }
-    cells["disabled"] = "disabled" if document["disabled"] else "enabled"
-    time_ms = document["last_login_time_ms"]
-    cells["last_login_time_ms"] = (
-        format_time(time_ms // 1000 * 1000) if isinstance(time_ms, int) and time_ms else "-"
+def _format_row(account: account_pb2.Account) -> tuple[object, ...]:
+    from mailraft.accounts.management import compute_used_percent
+
+    quota, usage, login_ms = account.quota, account.usage, account.last_login_time_ms
+    percent = compute_used_percent(account)
+    return (
+        account.account_id,
+        usage.messages,
+        quota.max_messages or "-",
+        format_size(usage.bytes),
+        format_size(quota.max_bytes) if quota.max_bytes else "-",
+        "-" if percent is None else f"{percent}%",
+        account.mailboxes,
+        "disabled" if account.disabled else "enabled",
+        format_time(login_ms // 1000 * 1000) if login_ms else "-",
     )
-    return [*cells.values()]

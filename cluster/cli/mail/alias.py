@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.mail import references, tables
-from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 
 aliases = typer.Typer(
@@ -41,16 +41,21 @@ async def set_(
     """Create or replace an alias.
 
     Mail for the alias is delivered to the targets. Include the address itself to keep a copy. An
-    alias with exactly one account as its target can also be used as a login name.
+    alias with exactly one account as its target can also be used as a login name. A warning names
+    each account or alias that loses an address to this alias, or keeps one from it.
 
     Example: mailraft alias set info@example.org alice bob
     """
     from mailraft.accounts.aliases import table as alias_table
 
-    name = await alias_table.set_alias(session.client, alias, targets, force=force, dry_run=dry_run)
+    warnings: list[str] = []
+    name = await alias_table.set_alias(
+        session.client, alias, targets, force=force, dry_run=dry_run, warn=warnings.append
+    )
     session.print_result(
         f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets}, dry=dry_run
     )
+    print_warnings(warnings)
 
 
 @aliases.command("list")
@@ -75,7 +80,7 @@ async def list_aliases(
         ("ALIAS", "TARGETS"),
         [(name, " ".join(to)) for name, to in entries],
     )
-    await references.warn_of_stale(await references.load_for_warnings(session), account)
+    await references.warn_of_stale(session, account)
 
 
 @aliases.command("delete")

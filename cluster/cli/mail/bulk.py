@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from fnmatch import fnmatchcase
 from functools import partial
 from typing import Annotated, TypeVar
 
@@ -16,7 +15,6 @@ from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError, Unrea
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import show_progress
 from mailraft.wire import errors
-from mailraft.wire.limits import PAGE_SIZE_MAX
 
 # This hides the latency of the calls, and leaves most of the cluster's capacity to the users.
 CONCURRENT_ACCOUNTS = 8
@@ -79,10 +77,9 @@ def parse_query(account: str | None, words: Sequence[str]) -> MessageQuery:
 
 async def list_matching_accounts(session: CommandSession, pattern: str) -> list[str]:
     """Return the sorted IDs of the accounts that match a pattern."""
-    listing = session.client.list_accounts(page_size=PAGE_SIZE_MAX)
-    return sorted(
-        [each.account_id async for each in listing if fnmatchcase(each.account_id, pattern)]
-    )
+    from mailraft.accounts.management import list_accounts
+
+    return [each.account_id for each in await list_accounts(session.client, pattern)]
 
 
 async def require_accounts(session: CommandSession, pattern: str) -> list[str]:

@@ -10,8 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
+from mailraft.accounts.management import ensure_account
+from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
+from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.errors import ClusterError
 from mailraft.common.progress import show_progress
 from mailraft.migrate.files import MboxDialect
@@ -54,6 +57,7 @@ async def import_account(
     sieve: Path | None,
     on_interruption: Callable[[ImportReport], None],
     show_bar: bool = True,
+    new_names: NewNameCheck | None = None,
 ) -> ImportReport:
     """Import a source. If the import fails midway, `on_interruption` gets the partial report."""
     scripts = read_scripts(sieve) if sieve else None
@@ -81,12 +85,12 @@ async def import_account(
         message_source = server or FileSource(
             path, import_state.max_bytes, options.dialect, excluded
         )
+        if options.create:
+            names = new_names or NewNameCheck(client)
+            print_warnings(await ensure_account(client, account, names, dry_run=options.dry_run))
         if options.dry_run:
             simulated = await DryRunClient.open(client, account, create=options.create)
             client = cast("AsyncClient", simulated)
-        elif options.create:
-            with contextlib.suppress(errors.AccountExistsError):
-                await client.create_account(account)
         # Measuring a directory blocks the event loop, on which other imports may be waiting.
         size_bytes = message_source.size_bytes() if show_bar else 0
         with show_progress("importing", size_bytes, visible=show_bar) as bar:

@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 
+from mailraft.accounts.new_names import NewNameCheck
 from mailraft.cluster.cli.mail import bulk, import_report
 from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
 from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, print_text
@@ -50,6 +51,7 @@ async def import_accounts(
             raise FileError(f"none of the accounts has a source, such as {example}")
         raise bulk.NoMatchingAccountError(pattern)
     reports: dict[str, ImportReport] = {}
+    new_names = NewNameCheck(session.client)
 
     async def import_one(account: str) -> None:
         # Most users have no scripts, so a missing path is an error only for a single account.
@@ -63,6 +65,7 @@ async def import_accounts(
             sieve=scripts if scripts and scripts.exists() else None,
             on_interruption=partial(reports.__setitem__, account),
             show_bar=False,
+            new_names=new_names,
         )
         if report.skipped:
             raise ClusterError(f"{len(report.skipped)} messages or files were skipped")

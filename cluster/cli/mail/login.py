@@ -7,12 +7,11 @@ from typing import Annotated
 
 import typer
 
-from mailraft.accounts.dry_run import check_password_change
-from mailraft.cluster.cli.mail import references, sessions
-from mailraft.cluster.cli.output import Output, emit, print_text
+from mailraft.cluster.cli.mail import sessions
+from mailraft.cluster.cli.output import Output, emit, print_text, print_warnings
 from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
-from mailraft.cluster.errors import ExitCode, SettingsError
+from mailraft.cluster.errors import ExitCode
 
 
 @client_command
@@ -39,53 +38,45 @@ async def password(
 
     Example: mailraft account password alice --name phone
     """
-    label = f"password {name!r} of {account}" if name else f"password of {account}"
-    result: dict[str, object] = {"account": account, "name": name}
+    from mailraft.accounts.logins import passwords
+
+    client = session.client
+    existing = await client.list_passwords(account)  # An unknown account fails before the prompt.
     if list_:
-        passwords = await session.client.list_passwords(account)
-        rows = [(each.name or "-", _format_date(each.created_time_ms)) for each in passwords]
+        rows = [(each.name or "-", _format_date(each.created_time_ms)) for each in existing]
         document = [
-            {"name": each.name, "created_time_ms": each.created_time_ms} for each in passwords
+            {"name": each.name, "created_time_ms": each.created_time_ms} for each in existing
         ]
         emit(session.output, document, ("NAME", "SET"), rows)
-    elif dry_run:
-        names = [each.name for each in await session.client.list_passwords(account)]
-        stored = (
-            "" if delete else read_hash(label, stdin=stdin, hash_of_user=account if hashed else "")
-        )
-        check_password_change(names, name, stored)
-        effect = ", and closed the connections that used it" if name in names else ""
-        line = f"{'deleted' if delete else 'set'} the {label}{effect}"
-        session.print_result(line, result | {"dry_run": True}, dry=True)
-    elif delete:
-        await session.client.delete_password(account, name)
-        result |= await sessions.confirm_revocation(session, account)
-        session.print_result(f"deleted the {label}", result)
+        return
+    label = f"password {name!r} of {account}" if name else f"password of {account}"
+    if delete:
+        await passwords.delete_password(client, account, name=name, dry_run=dry_run)
+        revokes = True
     else:
-        existing = await session.client.list_passwords(account)  # Fail before the prompt.
         stored = read_hash(label, stdin=stdin, hash_of_user=account if hashed else "")
-        await session.client.set_password(account, stored, name=name)
-        if any(each.name == name for each in existing):
-            result |= await sessions.confirm_revocation(session, account)
-        session.print_result(f"set the {label}", result)
+        revokes = await passwords.set_password(client, account, stored, name=name, dry_run=dry_run)
+    line = f"{'deleted' if delete else 'set'} the {label}"
+    result: dict[str, object] = {"account": account, "name": name}
+    if dry_run:
+        line += ", and closed the connections that used it" if revokes else ""
+        result["dry_run"] = True
+    elif revokes:
+        result |= await sessions.confirm_revocation(session, account)
+    session.print_result(line, result, dry=dry_run)
 
 
 def read_hash(label: str, *, stdin: bool, hash_of_user: str = "") -> str:
     """Read a password and hash it. If hash_of_user names a user, the input is that user's hash."""
-    from mailraft.passwords import hashes as passwords
+    from mailraft.accounts.logins import passwords
 
     if stdin:
         text = read_password_line()
     else:
         text = typer.prompt(f"New {label}", hide_input=True, confirmation_prompt=True, err=True)
-    try:
-        if hash_of_user:
-            if not text.startswith(("{", "$")):  # It may be a password that resembles a DES hash.
-                raise ValueError("not a password hash: it must begin with {SCHEME} or $")
-            return passwords.from_dovecot(text, hash_of_user)
-        return passwords.hash_password(text)
-    except ValueError as error:
-        raise SettingsError(str(error), "see: mailraft account password --help") from None
+    if hash_of_user:
+        return passwords.convert_hash(text, hash_of_user)
+    return passwords.hash_password(text)
 
 
 @client_command
@@ -126,9 +117,7 @@ async def import_(
     if session.output is Output.TABLE:
         for line, account, reason in sorted([*report.refused, *report.notices]):
             print_text(": ".join(filter(None, (f"line {line}", account, reason))), err=True)
-    if report.created:
-        aliases = await references.load_for_warnings(session)
-        await references.warn_of_inherited(aliases, report.created)
+    print_warnings(report.warnings)
     if report.refused:
         raise typer.Exit(ExitCode.FAILED)
 

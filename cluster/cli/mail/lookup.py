@@ -6,18 +6,17 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
-from mailraft.cluster.errors import ClusterError
-from mailraft.wire import errors
 
 LocalDomainsOption = Annotated[
     list[str] | None,
     typer.Option(
         "--domain",
         metavar="DOMAIN",
-        help="A domain of the gateways' `domains` setting; may be repeated. Default: every domain.",
+        help="A domain of the gateways' `domains` setting; may be repeated. Default: the "
+        "domains that the running gateways report, or else every domain.",
     ),
 ]
 
@@ -35,22 +34,18 @@ async def resolve(
 
     Example: mailraft account resolve info@example.org
     """
-    from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
+    from mailraft.accounts.address_report import resolve_address
 
-    resolver = AddressResolver(session.client, domains or ())
-    try:
-        destinations = await resolver.find_destinations(address)
-    except ExternalTargetError as error:
-        raise ClusterError(str(error), "see: mailraft alias list") from None
-    if not destinations:
-        raise errors.AccountNotFoundError(f"no account receives mail for {address}")
-    owner = await resolver.find_login_account(address)
+    client = session.client
+    local_domains = await _choose_domains(session, domains)
+    destinations, owner, warnings = await resolve_address(client, address, local_domains)
     documents = [
         {"account": account, "extension": extension, "login": account == owner}
         for account, extension in destinations
     ]
     rows = [(e["account"], e["extension"] or "-", "yes" if e["login"] else "no") for e in documents]
     emit(session.output, documents, ("ACCOUNT", "EXTENSION", "LOGIN"), rows)
+    print_warnings(warnings)
 
 
 @client_command
@@ -68,13 +63,11 @@ async def check_password(
 
     Example: mailraft account check-password alice@example.org
     """
-    from mailraft.accounts.addresses.resolver import AddressResolver
+    from mailraft.accounts.logins import passwords
 
-    account = await AddressResolver(session.client, domains or ()).find_login_account(user)
-    if not account:
-        raise errors.AccountNotFoundError(f"{user} is not the login name of an account")
-    if (await session.client.get_account(account)).disabled:
-        raise ClusterError(f"{account} is disabled", f"see: mailraft account enable {account}")
+    client = session.client
+    local_domains = await _choose_domains(session, domains)
+    account = await passwords.find_enabled_account(client, user, local_domains)
     if dry_run:
         session.print_result(f"check a password of {account}", {"account": account}, dry=True)
         return
@@ -83,10 +76,12 @@ async def check_password(
         if password_stdin
         else typer.prompt(f"Password of {user}", hide_input=True, err=True)
     )
-    try:
-        name = await session.client.check_password(account, password)
-    except errors.LoginFailedError:
-        hint = f"see: mailraft account password {account} --list"
-        raise ClusterError(f"no password of {account} in the store matches", hint) from None
+    name = await passwords.check_password(client, account, password)
     label = f"password {name!r}" if name else "password"
     session.print_result(f"accepted the {label} of {account}", {"account": account, "name": name})
+
+
+async def _choose_domains(session: CommandSession, named: list[str] | None) -> list[str]:
+    from mailraft.accounts.address_report import find_local_domains
+
+    return named or await find_local_domains(session.find_admin_client())

@@ -16,7 +16,7 @@ from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
 from mailraft.cluster.cli.mail.query import MessageQuery
 from mailraft.cluster.cli.mail.selection import select_messages
-from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice
+from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_warnings
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
@@ -60,11 +60,13 @@ async def deliver(
     if not to:
         raise SettingsError("no recipient was specified", "specify a recipient with --to ACCOUNT")
     raw = read_message_file(file)
+    if create:
+        await _create_accounts(session, to, dry_run=dry_run)
     if dry_run:
         outcomes = await _predict_delivery(session, len(raw), to, mailbox, create=create)
         print_dry_run_notice(session.output)
     else:
-        outcomes = await _deliver(session, raw, to, mailbox, create=create)
+        outcomes = await _deliver(session, raw, to, mailbox)
     headers = ("ACCOUNT", "MESSAGE", "UID", "ERROR")
     emit(session.output, outcomes, headers, [tuple(each.values()) for each in outcomes])
     if failed := [str(each["account"]) for each in outcomes if each["error"]]:
@@ -72,12 +74,18 @@ async def deliver(
         fail(session.output, "NOT_DELIVERED", message, "see the errors above", ExitCode.FAILED)
 
 
+async def _create_accounts(session: CommandSession, accounts: list[str], *, dry_run: bool) -> None:
+    from mailraft.accounts.management import ensure_account
+    from mailraft.accounts.new_names import NewNameCheck
+
+    names = NewNameCheck(session.client)
+    for account in accounts:
+        print_warnings(await ensure_account(session.client, account, names, dry_run=dry_run))
+
+
 async def _deliver(
-    session: CommandSession, raw: bytes, to: list[str], mailbox: str, *, create: bool
+    session: CommandSession, raw: bytes, to: list[str], mailbox: str
 ) -> list[dict[str, str | int]]:
-    for account in to if create else ():
-        with contextlib.suppress(errors.AccountExistsError):
-            await session.client.create_account(account)
     receipt = await session.client.deliver(
         raw, to=[await _build_recipient(session, each, mailbox) for each in to]
     )

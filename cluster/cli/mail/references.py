@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, print_text
+from mailraft.cluster.cli.output import Output, print_text, print_warnings
 from mailraft.cluster.cli.session import CommandSession
-from mailraft.wire import errors
 
 if TYPE_CHECKING:
     from mailraft.accounts.aliases.references import AliasChange, AliasReferences
@@ -27,61 +26,32 @@ DomainsOption = Annotated[
 
 async def load(session: CommandSession, domains: Iterable[str] = ()) -> AliasReferences:
     """Read all alias targets, or warn if the certificate is not permitted to list aliases."""
-    from mailraft.accounts.aliases.references import AliasReferences
+    from mailraft.accounts.aliases.warnings import load_references
 
-    try:
-        return await AliasReferences.load(session.client, domains)
-    except errors.PermissionDeniedError:
-        print_text(
-            "warning: aliases were not checked, because this certificate may not list them",
-            err=True,
-        )
-        return AliasReferences(session.client, (), ())
+    references, warnings = await load_references(session.client, domains)
+    print_warnings(warnings)
+    return references
 
 
-async def load_for_warnings(session: CommandSession) -> AliasReferences:
-    """Read all alias targets if possible.
+async def warn_of_new_account(session: CommandSession, account: str, replacing: str = "") -> None:
+    """Warn of the effects of a new name on other names. `replacing` is the old name in a rename."""
+    from mailraft.accounts.new_names import check_new_accounts
 
-    Errors are only printed, because a warning must not make a command depend on every shard.
-    """
-    from mailraft.accounts.aliases.references import AliasReferences
-
-    try:
-        return await load(session)
-    except errors.MailraftError as error:
-        print_text(f"warning: aliases were not checked: {error}", err=True)
-        return AliasReferences(session.client, (), ())
+    print_warnings(await check_new_accounts(session.client, [account], replacing=replacing))
 
 
-async def warn_of_inherited(references: AliasReferences, accounts: Iterable[str]) -> None:
-    """Warn of aliases that are older than the accounts, and may be meant for a former owner."""
-    for account in accounts:
-        for holder, target, _ in await references.find_for_new_account(account):
-            print_text(
-                f"warning: the existing alias {holder.name} has the target {target}, "
-                f"so it delivers to the new account {account}",
-                err=True,
-            )
-
-
-async def warn_of_stale(references: AliasReferences, account: str = "") -> None:
+async def warn_of_stale(session: CommandSession, account: str = "") -> None:
     """Warn of the targets that receive no mail because their account was deleted and recreated."""
-    for holder, target, _ in await references.find_stale(account):
-        print_text(
-            f"warning: the alias {holder.name} does not deliver to {target}, because that account "
-            "was deleted after the alias was set; to reconnect it, run: mailraft alias set",
-            err=True,
-        )
+    from mailraft.accounts.aliases.warnings import describe_stale
+
+    print_warnings(await describe_stale(session.client, account))
 
 
 async def warn_of_ambiguous(references: AliasReferences, account: str) -> None:
     """Warn of targets that are left unchanged because their domain may be external."""
-    for holder, target, _ in await references.find_ambiguous(account):
-        print_text(
-            f"warning: the alias {holder.name} keeps the target {target}, which is taken to be "
-            "external; if its domain is local, name it with --domain or change the alias",
-            err=True,
-        )
+    from mailraft.accounts.aliases.warnings import describe_ambiguous
+
+    print_warnings(await describe_ambiguous(references, account))
 
 
 def describe(changes: Sequence[AliasChange]) -> list[dict[str, object]]:

@@ -10,15 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from mailraft.cluster.backup.time_format import format_time
-from mailraft.cluster.cli.output import Output, emit, emit_table, fail, print_text
+from mailraft.cluster.cli.output import Output, emit, emit_table, fail, print_text, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command, client_command
-from mailraft.cluster.errors import ClusterError, ExitCode, SettingsError
+from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.v1 import session_pb2 as pb
-from mailraft.wire import errors, feature_levels
 
 if TYPE_CHECKING:
+    from mailraft.accounts.logins.gateway_sessions import SessionSurvey
     from mailraft.client import AsyncClient
-    from mailraft.cluster.ops.gateway_sessions import SessionSurvey
 
 TIMEOUT_S = 5.0
 NETWORKS_MAX = 64
@@ -117,47 +116,27 @@ async def enable(
 async def _set_disabled(
     session: CommandSession, account: str, *, disabled: bool, dry_run: bool
 ) -> dict[str, object]:
-    from mailraft.client import Consistency
+    from mailraft.accounts.management import set_disabled
 
-    client = session.client
-    feature_levels.require(feature_levels.SESSIONS, (await client.capabilities()).feature_level)
-    before = await client.get_account(account, consistency=Consistency.LINEARIZABLE)
-    if not dry_run and before.disabled != disabled:
-        client = client.for_incarnation(account, before.incarnation)
-        await (client.disable_account if disabled else client.enable_account)(account)
-    return {"account": account, "disabled": disabled, "changed": before.disabled != disabled}
+    changed = await set_disabled(session.client, account, disabled=disabled, dry_run=dry_run)
+    return {"account": account, "disabled": disabled, "changed": changed}
 
 
 async def confirm_revocation(session: CommandSession, account: str) -> dict[str, object]:
     """Wait until the gateways have closed an account's invalid connections, or print warnings.
 
-    Returns the fields for the JSON result. The gateways close those connections by themselves, so
-    a missing confirmation does not fail the command.
+    Returns the fields for the JSON result.
     """
-    query = pb.SessionQuery(action=pb.SESSION_ACTION_RECHECK, account_pattern=account)
-    try:
-        await session.client.list_relays()
-        survey = await _query(session.admin_client, query, TIMEOUT_S)
-    except errors.FeatureNotEnabledError as error:
-        print_text(f"warning: existing connections stay open, because {error.message}", err=True)
-        return {"confirmed": False}
-    except (ClusterError, errors.PermissionDeniedError):
-        return {"confirmed": False}  # Only an operator may ask the gateways.
-    except errors.MailraftError as error:
-        print_text(f"warning: the gateways could not be asked to confirm: {error}", err=True)
-        return {"confirmed": False}
-    failed = [each for each in survey.reports if each.failure]
-    for each in failed:
-        print_text(
-            f"warning: the gateway {each.name} has not confirmed, because {each.failure}; it "
-            "closes the connections as soon as it reaches the cluster again",
-            err=True,
-        )
-    return {"confirmed": not failed}
+    from mailraft.accounts.logins import revocation
+
+    operator = session.find_admin_client()
+    result = await revocation.confirm_revocation(session.client, account, operator)
+    print_warnings(result.warnings)
+    return {"confirmed": result.confirmed}
 
 
 async def _query(client: AsyncClient, query: pb.SessionQuery, timeout_s: float) -> SessionSurvey:
-    from mailraft.cluster.ops.gateway_sessions import query_gateways
+    from mailraft.accounts.logins.gateway_sessions import query_gateways
 
     return await query_gateways(client, query, timeout_s)
 

@@ -66,6 +66,7 @@ class GatewayInstance(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
     RESTART_KEY_FIELD_NUMBER: _builtins.int
+    DOMAINS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A random value that the process chooses when it starts."""
     host: _builtins.str
@@ -75,6 +76,12 @@ class GatewayInstance(_message.Message):
     """An opaque value that a restart does not change, such as a hash of the listening addresses. A
     new instance replaces one disconnected instance with the same host and the same key.
     """
+    @_builtins.property
+    def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The domains in which the gateway maps user@domain to the account user, at most 1,000. It is
+        empty if that applies to every domain or to more than 1,000, and before release 0.6.0.
+        """
+
     def __init__(
         self,
         *,
@@ -82,10 +89,11 @@ class GatewayInstance(_message.Message):
         host: _builtins.str = ...,
         pid: _builtins.int = ...,
         restart_key: _builtins.str = ...,
+        domains: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["domains", b"domains", "host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

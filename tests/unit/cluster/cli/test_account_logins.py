@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -286,3 +287,71 @@ def test_alias_list_warns_of_ignored_targets(admin: Admin) -> None:
     assert not admin.run("list", "bob", group="alias").stderr
     admin.run("set", "info", "alice", "bob", group="alias")
     assert not admin.run("list", group="alias").stderr
+
+
+@pytest.mark.slow
+def test_every_way_to_create_a_name_warns(admin: Admin, tmp_path: Path) -> None:
+    """Each command that creates a name says whose addresses it takes, also in a dry run."""
+    admin.client.create_account("anna")
+    admin.client.create_account("ben")
+    message, aliases, users = tmp_path / "mail.eml", tmp_path / "virtual", tmp_path / "passwd"
+    message.write_text("Subject: hello\n\ntext\n")
+    aliases.write_text("anna@c.example ben\n")
+    users.write_text(f"anna@d.example:{HASH}\n")
+    for group, *words in (
+        ("account", "create", "anna@a.example"),
+        ("alias", "set", "anna@b.example", "ben"),
+        ("alias", "import", str(aliases)),
+        ("account", "import", str(users), "--create"),
+        ("mail", "import", "anna@e.example", str(message), "--create"),
+        ("mail", "deliver", str(message), "--to", "anna@f.example", "--create"),
+        ("account", "rename", "ben", "anna@g.example", "--yes"),
+    ):
+        for options in (["--dry-run"], []):
+            result = admin.run(*words, *options, group=group)
+            assert result.stderr.count("hides the account anna:") == 1, (words, result.stderr)
+    assert not admin.run("create", "carl@a.example").stderr
+    assert "hides" not in admin.run("rename", "carl@a.example", "carl", "--yes").stderr
+
+
+@pytest.mark.slow
+def test_limits_change_for_many_accounts(admin: Admin) -> None:
+    """`account update --match` changes only matching accounts, and only after confirmation."""
+    for name in ("anna@example.org", "ben@example.org", "carl@example.net"):
+        admin.client.create_account(name, max_messages=4)
+    admin.client.deliver(b"Subject: hello\r\n\r\ntext\r\n", to=["anna@example.org"])
+    update = ("update", "--match", "*.org", "--max-bytes", "5G")
+    admin.run(*update, status=ExitCode.USAGE)
+    admin.run(*update, "--dry-run")
+    admin.run(*update, "carl@example.net", "--yes", status=ExitCode.USAGE)
+    assert not any(each.quota.max_bytes for each in admin.client.list_accounts())
+    admin.run(*update, "--yes")
+    header, anna, ben, carl = (line.split() for line in admin.run("list").stdout.splitlines())
+    assert len(set(header)) == len(header)
+    assert anna[1:8] == ["1", "4", "24", "B", "5.0", "GiB", "25%"]
+    assert ("GiB" in ben, "GiB" in carl) == (True, False)
+
+
+@pytest.mark.slow
+def test_an_update_shows_the_last_login(admin: Admin) -> None:
+    """`account update` prints the same account as `account show`."""
+    admin.import_(f"anna:{HASH}\n", "--create")
+    assert admin.can_log_in("anna")
+    while not admin.client.get_account("anna").last_login_time_ms:
+        time.sleep(0.01)
+    assert (
+        admin.run("update", "anna", "--max-bytes", "1G").stdout == admin.run("show", "anna").stdout
+    )
+
+
+@pytest.mark.slow
+def test_resolve_says_when_it_assumes_a_domain(admin: Admin) -> None:
+    """`account resolve` warns if its answer depends on a domain that may not be hosted."""
+    admin.client.create_account("anna")
+    admin.client.set_alias("info@example.org", ["anna"])
+    assert "only if example.com is hosted" in admin.run("resolve", "anna@example.com").stderr
+    assert not admin.run("resolve", "info+x@example.org").stderr
+    result = admin.run(
+        "resolve", "anna@example.com", "--domain", "example.org", status=ExitCode.NOT_FOUND
+    )
+    assert "not one of the local domains (example.org)" in result.stderr

@@ -12,8 +12,9 @@ import pytest
 import managesieve_client
 from imap_client import connect_client
 from imap_gateway import run_single_node
+from mailraft.accounts.address_report import find_local_domains
+from mailraft.accounts.logins import gateway_sessions
 from mailraft.client import AsyncClient, errors
-from mailraft.cluster.ops import gateway_sessions
 from mailraft.gateway.auth.logins import AuthenticatedUser
 from mailraft.gateway.common.watching import AccountWatchRegistry
 from mailraft.gateway.sessions import channel, queries, registry
@@ -227,3 +228,13 @@ async def test_a_gateway_serves_below_level_4(tmp_path: Path) -> None:
             with pytest.raises(errors.FeatureNotEnabledError, match="upgrade finalize"):
                 await query_sessions(admin)
             await imap.ok("SELECT INBOX")
+
+
+async def test_gateways_report_their_local_domains(node: str, admin: AsyncClient) -> None:
+    """The local domains are those of all gateways, and are unknown if one accepts every domain."""
+    async with run_full_gateway(node, domains=["example.org"]):
+        await wait_for_gateways(admin, 1)
+        assert await find_local_domains(admin) == ["example.org"]
+        async with run_full_gateway(node):
+            await wait_for_gateways(admin, 2)
+            assert await find_local_domains(admin) == []

@@ -82,6 +82,18 @@ async def query_gateways(
     )
 
 
+async def list_running_gateways(client: AsyncClient, timeout_s: float) -> list[pb.GatewayInstance]:
+    """Return the gateways that are connected to a relay. Raises MailraftError if none responds."""
+    listings = await _list_gateways(client, timeout_s)
+    by_id = {
+        each.gateway.id: each.gateway
+        for listing in listings.values()
+        for each in listing.gateways
+        if not each.disconnected_ms and not each.stopped
+    }
+    return list(by_id.values())
+
+
 def _has_stopped(statuses: Sequence[pb.GatewayStatus]) -> bool:
     is_connected = any(not each.disconnected_ms and not each.stopped for each in statuses)
     return not is_connected and any(each.stopped for each in statuses)

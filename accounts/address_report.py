@@ -1,0 +1,80 @@
+"""Explains to an administrator which accounts an address reaches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from mailraft.accounts.addresses.resolver import (
+    AddressResolver,
+    DeliveryTarget,
+    ExternalTargetError,
+)
+from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain
+from mailraft.accounts.logins.gateway_sessions import list_running_gateways
+from mailraft.client import AsyncClient
+from mailraft.common.errors import ClusterError
+from mailraft.wire import errors
+
+TIMEOUT_S: Final = 3.0
+
+
+class AddressReport(NamedTuple):
+    """The destinations of an address, and the account of which it is a login name, if any."""
+
+    destinations: Sequence[DeliveryTarget]
+    login_account: str
+    warnings: list[str]
+
+
+async def find_local_domains(operator: AsyncClient | None) -> list[str]:
+    """Return the domains in which the running gateways map `user@domain` to the account `user`.
+
+    The result is empty if that applies to every domain, or if it is unknown. Only an `operator` may
+    ask for the gateways.
+    """
+    try:
+        gateways = await list_running_gateways(operator, TIMEOUT_S) if operator else []
+    except errors.MailraftError:
+        return []
+    if not all(each.domains for each in gateways):
+        return []
+    return list(dict.fromkeys(domain for each in gateways for domain in each.domains))
+
+
+async def resolve_address(
+    client: AsyncClient, address: str, domains: Sequence[str] = ()
+) -> AddressReport:
+    """Resolve an address as a gateway with these local domains does.
+
+    Raises AccountNotFoundError if no account receives its mail, and ClusterError for an alias that
+    the MTA has to expand.
+    """
+    resolver, domain = AddressResolver(client, domains), MailAddress.parse(address).domain
+    try:
+        destinations = await resolver.find_destinations(address)
+    except ExternalTargetError as error:
+        raise ClusterError(str(error), "see: mailraft alias list") from None
+    if not destinations:
+        is_foreign = domain and domains and ascii_domain(domain) not in map(ascii_domain, domains)
+        note = f", and {domain} is not one of the local domains ({', '.join(domains)})"
+        raise errors.AccountNotFoundError(
+            f"no account receives mail for {address}{note if is_foreign else ''}"
+        )
+    warnings = []
+    if domain and not domains and not await _matches_in_domain(client, address):
+        warnings.append(
+            f"this answer holds only if {domain} is hosted here, which is not known: no running "
+            "gateway reported a `domains` setting; name the hosted domains with --domain"
+        )
+    return AddressReport(destinations, await resolver.find_login_account(address), warnings)
+
+
+async def _matches_in_domain(client: AsyncClient, address: str) -> bool:
+    """Return whether an address matches a name that includes its domain."""
+    parsed = MailAddress.parse(address)
+    resolver = AddressResolver(client)
+    for each in (parsed, resolver.delimiter.strip(parsed), parsed._replace(local_part="")):
+        if await resolver.find_name(each.to_unquoted()):
+            return True
+    return False

@@ -1,0 +1,46 @@
+"""Describes the alias targets that an administrator should look at."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from mailraft.accounts.aliases.references import AliasReferences
+from mailraft.client import AsyncClient
+from mailraft.wire import errors
+
+
+async def load_references(
+    client: AsyncClient, domains: Iterable[str] = ()
+) -> tuple[AliasReferences, list[str]]:
+    """Return all alias targets, or none and a warning if the certificate may not list aliases."""
+    try:
+        return await AliasReferences.load(client, domains), []
+    except errors.PermissionDeniedError:
+        warning = "aliases were not checked, because this certificate may not list them"
+        return AliasReferences(client, (), ()), [warning]
+
+
+async def describe_stale(client: AsyncClient, account_id: str = "") -> list[str]:
+    """Describe the targets that receive no mail because their account was deleted and recreated.
+
+    A failure is described too, because a warning must not make an operation depend on every shard.
+    """
+    try:
+        references, warnings = await load_references(client)
+        stale = await references.find_stale(account_id)
+    except errors.MailraftError as error:
+        return [f"aliases were not checked: {error}"]
+    return warnings + [
+        f"the alias {holder.name} does not deliver to {target}, because that account was deleted "
+        "after the alias was set; to reconnect it, run: mailraft alias set"
+        for holder, target, _ in stale
+    ]
+
+
+async def describe_ambiguous(references: AliasReferences, account_id: str) -> list[str]:
+    """Describe the targets that are left unchanged because their domain may be external."""
+    return [
+        f"the alias {holder.name} keeps the target {target}, which is taken to be external; if its "
+        "domain is local, name it with --domain or change the alias"
+        for holder, target, _ in await references.find_ambiguous(account_id)
+    ]

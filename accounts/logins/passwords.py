@@ -1,0 +1,89 @@
+"""Sets, deletes and checks the passwords of an account.
+
+The main password has the name "". Any other name belongs to the password of an app or a device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.dry_run import check_password_change
+from mailraft.client import AsyncClient
+from mailraft.common.errors import ClusterError, SettingsError
+from mailraft.passwords import hashes
+from mailraft.wire import errors
+
+_HINT = "see: mailraft account password --help"
+
+
+def hash_password(password: str) -> str:
+    """Return the hash to store for a new password. Raises SettingsError if it is not acceptable.
+
+    Hashing is slow by design, so a server calls this in a thread.
+    """
+    try:
+        return hashes.hash_password(password)
+    except ValueError as error:
+        raise SettingsError(str(error), _HINT) from None
+
+
+def convert_hash(text: str, user: str) -> str:
+    """Return the stored form of a user's hash from another mail server. Raises SettingsError."""
+    if not text.startswith(("{", "$")):  # It may be a password that resembles a DES hash.
+        raise SettingsError("not a password hash: it must begin with {SCHEME} or $", _HINT)
+    try:
+        return hashes.from_dovecot(text, user)
+    except ValueError as error:
+        raise SettingsError(str(error), _HINT) from None
+
+
+async def set_password(
+    client: AsyncClient, account_id: str, stored: str, *, name: str = "", dry_run: bool = False
+) -> bool:
+    """Store a password hash, and return whether it replaces one, whose connections then close."""
+    if not stored:
+        raise SettingsError("the password hash is empty", _HINT)
+    names = await _list_names(client, account_id)
+    if dry_run:
+        check_password_change(names, name, stored)
+    else:
+        await client.set_password(account_id, stored, name=name)
+    return name in names
+
+
+async def delete_password(
+    client: AsyncClient, account_id: str, *, name: str = "", dry_run: bool = False
+) -> None:
+    """Delete a password, whose connections then close. Raises PasswordNotFoundError."""
+    if dry_run:
+        check_password_change(await _list_names(client, account_id), name, "")
+    else:
+        await client.delete_password(account_id, name)
+
+
+async def find_enabled_account(client: AsyncClient, user: str, domains: Sequence[str] = ()) -> str:
+    """Return the account of a login name. Raises AccountNotFoundError, or ClusterError if the
+    account is disabled.
+    """
+    account_id = await AddressResolver(client, domains).find_login_account(user)
+    if not account_id:
+        raise errors.AccountNotFoundError(f"{user} is not the login name of an account")
+    if (await client.get_account(account_id)).disabled:
+        raise ClusterError(
+            f"{account_id} is disabled", f"see: mailraft account enable {account_id}"
+        )
+    return account_id
+
+
+async def check_password(client: AsyncClient, account_id: str, password: str) -> str:
+    """Return the name of the stored password that matches. Raises ClusterError if none does."""
+    try:
+        return await client.check_password(account_id, password)
+    except errors.LoginFailedError:
+        hint = f"see: mailraft account password {account_id} --list"
+        raise ClusterError(f"no password of {account_id} in the store matches", hint) from None
+
+
+async def _list_names(client: AsyncClient, account_id: str) -> list[str]:
+    return [each.name for each in await client.list_passwords(account_id)]
