@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from prometheus_client import REGISTRY, CollectorRegistry
@@ -16,6 +17,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
 from mailraft.gateway.auth.recipients import ExternalRecipients
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace, is_grace_enabled
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.filtering.options import FilterOptions
@@ -100,6 +102,7 @@ class GatewayOptions:
     proxy: ProxyPolicy = field(default_factory=ProxyPolicy)
     mail_log: MailLog = field(default_factory=MailLog)
     recipient_delimiter: RecipientDelimiter = DEFAULT_DELIMITER
+    quota_grace: QuotaGrace = NO_GRACE
 
 
 class Gateway:
@@ -179,7 +182,11 @@ class Gateway:
             watching=self._session_control.watching,
         )
         warnings = QuotaWarnings(
-            self._client, options.name, options.quota_warning_percentages, self._metrics
+            self._client,
+            options.name,
+            options.quota_warning_percentages,
+            self._metrics,
+            exceed_quota=options.quota_grace != NO_GRACE,
         )
         lmtp = Lmtp(
             self._client,
@@ -192,8 +199,15 @@ class Gateway:
             mail_log=options.mail_log,
             default_mailboxes=DefaultMailboxes(self._client) if options.default_mailboxes else None,
             notifier=SuccessNotifier(self._client, self._outbox),
+            quota_grace=options.quota_grace,
         )
-        policy = QuotaPolicyServer(addresses, options.over_quota_action, self._metrics)
+        policy = QuotaPolicyServer(
+            addresses,
+            options.over_quota_action,
+            self._metrics,
+            grace=options.quota_grace,
+            is_grace_enabled=partial(is_grace_enabled, self._client),
+        )
         pop3 = Pop3Server(
             self._client, logins, options.pop3, tls, self._metrics, sessions=self._sessions
         )

@@ -58,6 +58,8 @@ WITNESSES = 4
 COLD_STORAGE = 4
 # A restore or a rename can store messages regardless of the quota.
 IGNORE_QUOTA = 5
+# The append that fills an account can exceed its quota by a given amount.
+QUOTA_GRACE = 5
 # One entry of the queue can hold a redirect to several addresses.
 SHARED_REDIRECTS = 5
 # This table maps each feature level to the release that introduced it.
@@ -132,6 +134,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Replica.witness": WITNESSES,
         "mailraft.v1.JobSpec.promote": WITNESSES,
         "mailraft.internal.v1.Append.ignore_quota": IGNORE_QUOTA,
+        "mailraft.internal.v1.Append.quota_grace_bytes": QUOTA_GRACE,
         "mailraft.internal.v1.BeginUpload.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Command.cold": COLD_STORAGE,
         "mailraft.internal.v1.Reply.cold": COLD_STORAGE,

@@ -102,6 +102,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         *,
         documents: Sequence[DocumentChange] = (),
         ignore_quota: bool = False,
+        quota_grace_bytes: int = 0,
         **args: Unpack[WriteArgs],
     ) -> Sequence[delivery_pb2.AppendedMessage]:
         """Append messages to a mailbox atomically and in order, and return the result for each.
@@ -111,6 +112,8 @@ class MessageCalls(BodyCalls, FlagCalls):
 
         `documents` are changed atomically with the messages, and count toward the 4 MiB. With
         `ignore_quota` (feature level 5), the messages are stored even if they exceed the quota.
+        With `quota_grace_bytes` (feature level 5), they may exceed the storage quota by that much
+        if the account is still below it.
 
         Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError, and with `documents`
         also the errors of write_documents.
@@ -119,7 +122,9 @@ class MessageCalls(BodyCalls, FlagCalls):
         changes = build_changes(documents)
         if changes:
             await self._require_feature_level(feature_levels.DOCUMENTS, args)
-        messages = await self._upload_large(account_id, messages, args, ignore_quota=ignore_quota)
+        messages = await self._upload_large(
+            account_id, messages, args, ignore_quota=ignore_quota or quota_grace_bytes > 0
+        )
         packing = self._get_compression()
         items = [calls.build_append_item(each, mailbox, packing) for each in messages]
         request = delivery_pb2.AppendMessagesRequest(
@@ -127,6 +132,7 @@ class MessageCalls(BodyCalls, FlagCalls):
             messages=items,
             document_changes=changes,
             ignore_quota=ignore_quota,
+            quota_grace_bytes=quota_grace_bytes,
         )
         response: delivery_pb2.AppendMessagesResponse = await self._write(request, args)
         return calls.require_level_met(response.served, response.messages)

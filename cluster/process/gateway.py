@@ -18,8 +18,10 @@ from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.process_metrics import MailCertificateCollector
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
+from mailraft.cluster.process.settings.gateway.postfix import parse_quota_grace
 from mailraft.cluster.process.sieve_settings import build_sieve_limits, build_sieve_settings
 from mailraft.gateway.auth.logins import LoginAttempt
+from mailraft.gateway.common.quota_grace import QuotaGrace
 from mailraft.gateway.common.tls import CertificateLoadError, ServerTls
 from mailraft.gateway.filtering.global_scripts import (
     GlobalScriptError,
@@ -97,6 +99,7 @@ class GatewayProcess:
             postfix_maps=settings.postfix_maps_address,
             postfix_sasl=settings.postfix_sasl_address,
             postfix_policy=settings.postfix_policy_address,
+            quota_grace=QuotaGrace(*parse_quota_grace(settings.quota_grace)),
             over_quota_action=settings.over_quota_action,
             quota_warning_percentages=settings.quota_warning_percentages,
             connections_max=settings.connections_max,

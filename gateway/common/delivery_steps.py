@@ -33,16 +33,25 @@ async def require_uncommitted(client: AsyncClient, account_id: str, request_id: 
 
 
 async def upload_message(
-    client: AsyncClient, account_id: str, request_id: bytes, content: SpooledMessage, prefix: bytes
+    client: AsyncClient,
+    account_id: str,
+    request_id: bytes,
+    content: SpooledMessage,
+    prefix: bytes,
+    *,
+    ignore_quota: bool = False,
 ) -> str:
     """Upload the message of a delivery, and return its blob id.
 
     `prefix` is the part of the content that can differ between attempts. An upload is resumed by
-    its id, which must therefore change with it.
+    its id, which must therefore change with it. `ignore_quota` leaves the check of the quota to
+    the write that uses the blob.
     """
     upload_id = derive_step_id(request_id, zlib.crc32(prefix) or 1)
     try:
-        return await client.upload(account_id, content.open(), request_id=upload_id)
+        return await client.upload(
+            account_id, content.open(), request_id=upload_id, ignore_quota=ignore_quota
+        )
     except errors.RequestIdReusedError as error:
         # LMTP would take this error as proof that the message has been delivered.
         raise errors.AbortedError("another upload has the same id") from error

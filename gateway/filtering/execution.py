@@ -17,6 +17,7 @@ from mailraft.gateway.common.delivery_steps import (
     require_uncommitted,
     upload_message,
 )
+from mailraft.gateway.common.quota_grace import QuotaGrace
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
 from mailraft.gateway.filtering.addresses import UserAddresses
@@ -60,8 +61,10 @@ class FilteredDelivery:
         budget: SpoolBudget,
         action_log: ActionLog,
         addresses: UserAddresses,
+        grace: QuotaGrace,
     ) -> None:
-        self._addresses = addresses
+        self._addresses, self._grace = addresses, grace
+        self._grace_bytes = 0  # This is requested only once the message has not fitted.
         self._message, self._recipient, self._evaluation = message, recipient, evaluation
         self._outbox, self._budget, self._action_log = outbox, budget, action_log
         self._client, self._account = evaluation.client, recipient.local.account
@@ -149,6 +152,10 @@ class FilteredDelivery:
             self._evaluation.memory.forget()
         elif isinstance(error, errors.MailboxNotFoundError):
             await self._evaluation.mailboxes.reload()
+        elif isinstance(error, errors.OverQuotaError) and not self._grace_bytes:
+            self._grace_bytes = self._grace.grant(self._account, len(self._message.content))
+            if not self._grace_bytes:
+                raise error
         elif isinstance(error, errors.FeatureNotEnabledError):
             obstacles.no_documents = NOT_FINALIZED
         elif not isinstance(error, _PERMANENT_ERRORS):
@@ -187,6 +194,7 @@ class FilteredDelivery:
                 account_id,
                 self._build_messages(),
                 documents=plan.documents,
+                quota_grace_bytes=self._grace_bytes,
                 **options,
             )
         return stored[0].memberships[0].modseq if stored and stored[0].memberships else 0
@@ -209,7 +217,12 @@ class FilteredDelivery:
             content, prefix = message.replace_header(header), header or message.trace_fields
             async with self._budget.uploads:
                 self._blob_ids[header] = await upload_message(
-                    self._client, account_id, message.request_id, content, prefix
+                    self._client,
+                    account_id,
+                    message.request_id,
+                    content,
+                    prefix,
+                    ignore_quota=self._grace_bytes > 0,
                 )
 
 

@@ -8,6 +8,7 @@ import time
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.quota_grace import QuotaGrace
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
 from mailraft.gateway.filtering.addresses import UserAddresses
@@ -52,14 +53,25 @@ class MailFilter:
         return current.files_spam and message.may_be_spam
 
     def begin(
-        self, message: ReceivedMessage, recipient: FilterRecipient, addresses: UserAddresses
+        self,
+        message: ReceivedMessage,
+        recipient: FilterRecipient,
+        addresses: UserAddresses,
+        grace: QuotaGrace,
     ) -> FilteredDelivery:
         """Return the delivery of a message to one recipient, which has not started yet."""
         evaluation = Evaluation(
             self._client, self._resources, message.views, message.sender, recipient
         )
         return FilteredDelivery(
-            message, recipient, evaluation, self._outbox, self._budget, self._action_log, addresses
+            message,
+            recipient,
+            evaluation,
+            self._outbox,
+            self._budget,
+            self._action_log,
+            addresses,
+            grace,
         )
 
     async def reload_if_changed(self) -> None:

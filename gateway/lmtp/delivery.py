@@ -17,7 +17,7 @@ from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver, DeliveryTarget, LocalRecipient
 from mailraft.accounts.scripts.memory import find_rejection
-from mailraft.client import AsyncClient, Recipient, RecipientReceipt
+from mailraft.client import AsyncClient, NewMessage, Recipient, RecipientReceipt
 from mailraft.client.ids import derive_id_from_digest
 from mailraft.common.pacing import Pacer
 from mailraft.gateway.auth.accounts import provide_account
@@ -27,11 +27,12 @@ from mailraft.gateway.common.delivery_steps import (
     require_uncommitted,
     upload_message,
 )
+from mailraft.gateway.common.quota_grace import QuotaGrace
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.filtering.addresses import RecipientAddresses, UserAddresses
 from mailraft.gateway.filtering.evaluation import FilterRecipient
 from mailraft.gateway.filtering.execution import FilteredDelivery
-from mailraft.gateway.filtering.mailboxes import INBOX
+from mailraft.gateway.filtering.mailboxes import INBOX, MailboxRef
 from mailraft.gateway.filtering.plan import DUPLICATE, Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.lmtp.extension import find_extension_mailbox
@@ -55,7 +56,9 @@ class Deliverer:
         budget: SpoolBudget,
         mail_filter: MailFilter | None,
         default_mailboxes: DefaultMailboxes | None,
+        grace: QuotaGrace,
     ) -> None:
+        self.grace = grace
         self.client, self.budget, self.mail_filter = client, budget, mail_filter
         self._resolver, self.default_mailboxes = resolver, default_mailboxes
 
@@ -121,6 +124,7 @@ class _Delivery:
         addresses: RecipientAddresses,
     ) -> None:
         self._addresses, self._default_mailboxes = addresses, deliverer.default_mailboxes
+        self._grace = deliverer.grace
         self._client, self._budget = deliverer.client, deliverer.budget
         self._filter, self._message = deliverer.mail_filter, message
         self._extension, self._recipients, self._shared = extension, recipients, shared
@@ -128,7 +132,7 @@ class _Delivery:
         self._inline: list[Recipient] = []
         self._filtered: dict[str, FilteredDelivery] = {}
         self._receipts: dict[str, RecipientReceipt] = {}
-        self._mailbox_paths: dict[str, str] = {}  # These are for recipients without scripts.
+        self._mailboxes: dict[str, MailboxRef] = {}  # These are for recipients without scripts.
         self._results: dict[str, DeliveryResult] = {}
         self._start_deadline_s = time.monotonic() + START_DEADLINE_S
 
@@ -140,6 +144,12 @@ class _Delivery:
             async with self._budget.writes:
                 await self._commit(bytes(self._message.content), self._inline[start : start + step])
         await self._for_each(self._filtered, self._complete_filtered)
+        full = [
+            account_id
+            for account_id in self._mailboxes
+            if isinstance(self._results[account_id], errors.OverQuotaError)
+        ]
+        await self._for_each(full, self._append_with_grace)
         # The store remembers only requests that succeeded. An account that knows the request id has
         # therefore processed the message, with other trace fields or with other actions.
         retried = [
@@ -194,6 +204,7 @@ class _Delivery:
                 self._message,
                 FilterRecipient(local, mailbox, target in self._shared),
                 UserAddresses(self._addresses, local, self._extension),
+                self._grace,
             )
             if recipient := await filtered.prepare():
                 self._inline.append(recipient)
@@ -201,7 +212,7 @@ class _Delivery:
             else:
                 self._results[account_id] = await filtered.complete()
             return
-        self._mailbox_paths[account_id] = mailbox.path
+        self._mailboxes[account_id] = mailbox
         targets = () if mailbox is INBOX else (mailbox.target,)
         recipient = Recipient(account_id, targets, incarnation=local.account.incarnation)
         if len(self._message.content) <= limits.UPLOAD_ABOVE_BYTES:
@@ -218,6 +229,35 @@ class _Delivery:
                 client, account_id, message.request_id, message.content, message.trace_fields
             )
         await self._commit(b"", [replace(recipient, blob_id=blob_id)])
+
+    async def _append_with_grace(self, account_id: str) -> None:
+        """Store a message that did not fit. The faster DeliverMessages RPC grants no grace."""
+        account, message = self._recipients[account_id].account, self._message
+        grace_bytes = self._grace.grant(account, len(message.content))
+        if not grace_bytes:
+            return
+        client, blob_id = self._client.for_incarnation(account_id, account.incarnation), ""
+        if len(message.content) > limits.UPLOAD_ABOVE_BYTES:
+            async with self._budget.uploads:
+                blob_id = await upload_message(
+                    client,
+                    account_id,
+                    message.request_id,
+                    message.content,
+                    message.trace_fields,
+                    ignore_quota=True,
+                )
+        mailbox = self._mailboxes[account_id]
+        async with self._budget.writes:
+            raw = b"" if blob_id else bytes(message.content)
+            await client.append(
+                account_id,
+                [NewMessage(raw, blob_id=blob_id, mailboxes=(mailbox.target,))],
+                quota_grace_bytes=grace_bytes,
+                request_id=message.request_id,
+                deadline_s=DEADLINE_S,
+            )
+        self._results[account_id] = Disposition("delivered", (mailbox.path,))
 
     async def _commit(self, raw: bytes, recipients: Sequence[Recipient]) -> None:
         try:
@@ -237,7 +277,7 @@ class _Delivery:
             ):
                 self._results[each.account_id] = DUPLICATE
             else:
-                path = self._mailbox_paths[each.account_id]
+                path = self._mailboxes[each.account_id].path
                 self._results[each.account_id] = Disposition("delivered", (path,))
 
     async def _complete_filtered(self, account_id: str) -> None:

@@ -22,6 +22,7 @@ from mailraft.accounts.addresses.resolver import (
 from mailraft.client import AsyncClient
 from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace
 from mailraft.gateway.common.spool import Spool, SpoolBudget, SpoolFullError
 from mailraft.gateway.common.stream import (
     ConnectionClosedError,
@@ -113,10 +114,13 @@ class Lmtp:
         mail_log: MailLog | None = None,
         default_mailboxes: DefaultMailboxes | None = None,
         notifier: SuccessNotifier | None = None,
+        quota_grace: QuotaGrace = NO_GRACE,
     ) -> None:
         self.addresses, self.name = addresses, name
         self.budget = budget
-        self._deliverer = Deliverer(mail, addresses, budget, mail_filter, default_mailboxes)
+        self._deliverer = Deliverer(
+            mail, addresses, budget, mail_filter, default_mailboxes, quota_grace
+        )
         self._notifier = notifier
         self._metrics = metrics or GatewayMetrics()
         self._quota_warnings = quota_warnings

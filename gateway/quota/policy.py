@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
 from mailraft.accounts.addresses.syntax import has_control_characters
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace
 from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
 from mailraft.v1 import account_pb2
 from mailraft.wire.errors import MailraftError
@@ -37,14 +38,21 @@ _SIZE_DIGITS_MAX: Final = 19
 
 
 class QuotaPolicyServer:
-    """A Postfix policy server that replies with `over_quota_action` for a full mailbox."""
+    """A Postfix policy server that replies with `over_quota_action` for a full mailbox.
+
+    A message that fits only with `grace` is accepted, unless `is_grace_enabled` returns false.
+    """
 
     def __init__(
         self,
         addresses: AddressResolver,
         over_quota_action: str = OVER_QUOTA_ACTION,
         metrics: GatewayMetrics | None = None,
+        *,
+        grace: QuotaGrace = NO_GRACE,
+        is_grace_enabled: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
+        self._grace, self._is_grace_enabled = grace, is_grace_enabled
         self._addresses, self._over_quota_action = addresses, over_quota_action
         self._metrics = metrics or GatewayMetrics()
 
@@ -72,25 +80,30 @@ class QuotaPolicyServer:
         size_bytes = int(size) if size.isdecimal() and len(size) <= _SIZE_DIGITS_MAX else 0
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-                recipients = await self._addresses.resolve(address, is_expanded=False)
+                is_full = await self._is_full(address, max(size_bytes, _MESSAGE_MIN_BYTES))
         except ExternalTargetError:
             return "ok"
         except (MailraftError, TimeoutError) as error:
             log.warning("a quota check for Postfix failed: %s", str(error) or "timed out")
             return "unknown"
-        # One full member of an alias must not deprive the other members of the message.
-        is_full = recipients and all(
-            _would_exceed_quota(each.account, size_bytes) for each in recipients.values()
-        )
         return "full" if is_full else "ok"
+
+    async def _is_full(self, address: str, size_bytes: int) -> bool:
+        recipients = await self._addresses.resolve(address, is_expanded=False)
+        accounts = [each.account for each in recipients.values()]
+        # One full member of an alias must not deprive the other members of the message.
+        if not accounts or not all(_would_exceed_quota(each, size_bytes) for each in accounts):
+            return False
+        if not any(self._grace.grant(each, size_bytes) for each in accounts):
+            return True
+        return self._is_grace_enabled is not None and not await self._is_grace_enabled()
 
 
 def _would_exceed_quota(account: account_pb2.Account, size_bytes: int) -> bool:
-    """Return whether a message does not fit into an account. A size of 0 means unknown."""
+    """Return whether a message does not fit into an account without a grace."""
     quota, usage = account.quota, account.usage
     return (
-        0 < quota.max_bytes < usage.bytes + max(size_bytes, _MESSAGE_MIN_BYTES)
-        or 0 < quota.max_messages <= usage.messages
+        0 < quota.max_bytes < usage.bytes + size_bytes or 0 < quota.max_messages <= usage.messages
     )
 
 

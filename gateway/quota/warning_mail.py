@@ -37,7 +37,8 @@ ACCOUNTS_CACHED_MAX: Final = 10_000
 class QuotaWarnings:
     """Warns users after a delivery, once for each of `percentages`.
 
-    `host` is the domain of the sender if the recipient's address has none.
+    `host` is the domain of the sender if the recipient's address has none. With `exceed_quota`, a
+    warning is stored even if it does not fit, as is the case after a delivery has used the grace.
     """
 
     def __init__(
@@ -46,7 +47,10 @@ class QuotaWarnings:
         host: str,
         percentages: Sequence[int] = PERCENTAGES,
         metrics: GatewayMetrics | None = None,
+        *,
+        exceed_quota: bool = False,
     ) -> None:
+        self._exceed_quota = exceed_quota
         self._client, self._host, self._percentages = mail, host, tuple(percentages)
         self._metrics = metrics or GatewayMetrics()
         # The key includes the etag of the collection, so an entry cannot be out of date.
@@ -116,7 +120,7 @@ class QuotaWarnings:
         put = PutDocument(DOCUMENT, b"%d" % level, if_etag=etag, if_absent=document is None)
         if level > last:
             warning = _compose(account, percentage, recipient.final_address, self._host)
-            await mail.append(name, [warning], documents=[put])
+            await mail.append(name, [warning], documents=[put], ignore_quota=self._exceed_quota)
             self._metrics.quota_warnings.labels("stored").inc()
         elif level < last:
             await mail.write_documents(

@@ -96,6 +96,7 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
     documents.apply_changes(account, command.document_changes)
     reply = command_pb2.Reply(format=rules.FORMAT)
     reply.append.SetInParent()
+    is_below_quota = account.record.used_bytes < account.record.quota_bytes
     for item in command.items:
         content = NewMessageContent(
             body=_resolve_body(account, context, item),
@@ -114,6 +115,7 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
             stored,
             deleted=item.deleted,
             quota_factor=None if command.ignore_quota else 1,
+            grace_bytes=command.quota_grace_bytes if is_below_quota else 0,
         )
     reply.state.CopyFrom(account.close())
     return reply

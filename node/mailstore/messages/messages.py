@@ -39,6 +39,7 @@ def store(
     *,
     deleted: bool = False,
     quota_factor: int | None = 1,
+    grace_bytes: int = 0,
 ) -> None:
     """Add a new message to all target mailboxes, and fill in `stored` for the reply.
 
@@ -59,7 +60,15 @@ def store(
     if keywords:
         message.keywords.extend(keywords)
     message.thread_keys.extend(content.thread_keys)
-    add(account, message, body, mailboxes, deleted=deleted, quota_factor=quota_factor)
+    add(
+        account,
+        message,
+        body,
+        mailboxes,
+        deleted=deleted,
+        quota_factor=quota_factor,
+        grace_bytes=grace_bytes,
+    )
     stored.message, stored.thread, stored.modseq = message.message, message.thread, account.modseq
     stored.body.index, stored.body.ordinal = body.log_index, body.ordinal
     stored.size_bytes, stored.sha256 = body.size_bytes, body.sha256
@@ -75,6 +84,7 @@ def add(
     *,
     deleted: bool = False,
     quota_factor: int | None = 1,
+    grace_bytes: int = 0,
 ) -> None:
     """Assign a number and a thread to a new message, and add it to the given mailboxes.
 
@@ -87,7 +97,14 @@ def add(
     message.thread = threads.join(
         account.txn, account.prefix, message.thread_keys[:], message.thread or number
     )
-    insert(account, message, mailboxes, deleted=deleted, quota_factor=quota_factor)
+    insert(
+        account,
+        message,
+        mailboxes,
+        deleted=deleted,
+        quota_factor=quota_factor,
+        grace_bytes=grace_bytes,
+    )
     record.next_message = number + 1
     blobs.add_reference(account.txn, account.prefix, body)
 
@@ -99,12 +116,13 @@ def insert(
     *,
     deleted: bool = False,
     quota_factor: int | None = 1,
+    grace_bytes: int = 0,
 ) -> None:
     """Charge a message to the account's quota, store its record and add it to its mailboxes.
 
     The caller is responsible for the reference to the message's body.
     """
-    charge_quota(account.record, message.size_bytes, quota_factor)
+    charge_quota(account.record, message.size_bytes, quota_factor, grace_bytes)
     message.modseq = account.modseq
     number, thread = message.message, message.thread
     account.record_created(_MESSAGE, number, thread=thread)
@@ -152,16 +170,19 @@ def resolve_targets(
     return list(mailboxes.values())  # tidy: a plain dict
 
 
-def charge_quota(record: record_pb2.AccountRecord, size_bytes: int, factor: int | None = 1) -> None:
+def charge_quota(
+    record: record_pb2.AccountRecord, size_bytes: int, factor: int | None = 1, grace_bytes: int = 0
+) -> None:
     """Add one message to the account's usage, or raise OVER_QUOTA if it does not fit.
 
     A message counts once, however many mailboxes it is in (RFC 9208 sections 5.1 and 5.2). The
-    usage may reach `factor` times the quota. If `factor` is None, the quota is not enforced.
+    usage may reach `factor` times the quota, plus `grace_bytes`. If `factor` is None, the quota is
+    not enforced.
     """
     used_bytes = record.used_bytes + size_bytes
     used_messages = record.used_messages + 1
     if factor is not None and (
-        0 < record.quota_bytes * factor < used_bytes
+        0 < record.quota_bytes * factor < used_bytes - grace_bytes
         or 0 < record.quota_messages * factor < used_messages
     ):
         raise MailstoreError(

@@ -27,6 +27,8 @@ async def AppendMessages(
     action = command_pb2.Append(account_id=request.account_id, document_changes=document_changes)
     if call.node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
         action.ignore_quota = request.ignore_quota
+    if call.node.cluster.feature_level >= feature_levels.QUOTA_GRACE:
+        action.quota_grace_bytes = request.quota_grace_bytes
     budget, dictionary = (
         DecompressionBudget(),
         bodies.max_dictionary_for_level(call.node.cluster.feature_level),

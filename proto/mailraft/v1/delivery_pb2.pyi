@@ -347,11 +347,16 @@ class AppendMessagesRequest(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
     IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
+    QUOTA_GRACE_BYTES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     ignore_quota: _builtins.bool
     """Stores the messages even if they exceed the quota, toward which they still count. It is meant
     for restoring mail that the account already had. Ignored below feature level 5.
+    """
+    quota_grace_bytes: _builtins.int
+    """If the account is below its storage quota before this call, the messages may exceed that quota
+    by this much. Ignored below feature level 5.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -373,10 +378,11 @@ class AppendMessagesRequest(_message.Message):
         messages: _abc.Iterable[Global___AppendItem] | None = ...,
         document_changes: _abc.Iterable[_document_pb2.DocumentChange] | None = ...,
         ignore_quota: _builtins.bool = ...,
+        quota_grace_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "ignore_quota", b"ignore_quota", "messages", b"messages", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "ignore_quota", b"ignore_quota", "messages", b"messages", "quota_grace_bytes", b"quota_grace_bytes", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

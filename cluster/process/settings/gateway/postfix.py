@@ -4,15 +4,36 @@ from __future__ import annotations
 
 from typing import Annotated, Self
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
+from mailraft.cluster import quantities
 from mailraft.cluster.process.settings.fields import Domain, ListenerAddress
 from mailraft.cluster.process.settings.process import ProcessSettings
+
+_GRACE_MAX_BYTES = 2**40  # No delivery is this large, and the value must fit into a request.
 
 
 def _validate_delimiter(characters: str) -> str:
     return RecipientDelimiter(characters).characters
+
+
+def parse_quota_grace(text: str) -> tuple[int, int]:
+    """Return the size in bytes and the percentage of a grace, of which at least one is 0."""
+    number = text.rstrip("% ")  # Dovecot's configuration files escape the sign as %%.
+    try:
+        if "%" not in text:
+            return min(quantities.parse_size(text), _GRACE_MAX_BYTES), 0
+        if number.isascii() and number.isdecimal() and int(number) <= 100:
+            return 0, int(number)
+    except ValueError:
+        pass
+    raise ValueError("must be a whole percentage up to 100%, a size such as 10M, or 0")
+
+
+def _validate_quota_grace(value: object) -> str:
+    parse_quota_grace(str(value))
+    return str(value)
 
 
 class PostfixSettings(ProcessSettings):
@@ -51,6 +72,10 @@ class PostfixSettings(ProcessSettings):
     """The access(5) action that Postfix receives for a full mailbox.
 
     With `452 4.2.2 Mailbox is full`, the sending server tries again later.
+    """
+    quota_grace: Annotated[str, BeforeValidator(_validate_quota_grace)] = "10%"
+    """How far a delivery may exceed the storage quota of an account that is still below it, as a
+    percentage of the quota or as a size such as `10M`; disabled if 0.
     """
     quota_warning_percentages: list[Annotated[int, Field(ge=10, le=99)]] = Field(default=[80, 95])
     """Percentages of the quota at which a user receives a warning; disabled if empty."""

@@ -962,8 +962,11 @@ class Append(_message.Message):
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
     IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
+    QUOTA_GRACE_BYTES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     ignore_quota: _builtins.bool
+    quota_grace_bytes: _builtins.int
+    """See AppendMessagesRequest.quota_grace_bytes."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppendItem]: ...
     @_builtins.property
@@ -980,10 +983,11 @@ class Append(_message.Message):
         if_in_state: Global___AccountState | None = ...,
         document_changes: _abc.Iterable[Global___DocumentChange] | None = ...,
         ignore_quota: _builtins.bool = ...,
+        quota_grace_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "items", b"items"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "items", b"items", "quota_grace_bytes", b"quota_grace_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,20 +47,6 @@ SPAM_TO_JUNK = GlobalScriptSources(spam_to_junk=True)
 
 
 @module_fixture
-async def shared_node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[str]:
-    """Yield the address of the node."""
-    async with run_single_node(tmp_path_factory.mktemp("node")) as address:
-        yield address
-
-
-@module_fixture
-async def store(shared_node: str) -> AsyncIterator[AsyncClient]:
-    """Yield a client of the node."""
-    async with AsyncClient(shared_node, insecure=True) as client:
-        yield client
-
-
-@module_fixture
 async def relay() -> RecordingRelay:
     """Return the relay of both gateways."""
     return RecordingRelay()
