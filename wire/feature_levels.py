@@ -62,6 +62,8 @@ IGNORE_QUOTA = 5
 QUOTA_GRACE = 5
 # One entry of the queue can hold a redirect to several addresses.
 SHARED_REDIRECTS = 5
+# An account can be frozen, and can exchange its name with an alias atomically.
+RENAMES = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 
@@ -141,6 +143,10 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.ColdBodyRecord": COLD_STORAGE,
         "mailraft.internal.v1.ColdShardRecord": COLD_STORAGE,
         "mailraft.internal.v1.PackRecord": COLD_STORAGE,
+        "mailraft.internal.v1.CreateAccount.replaced_alias_targets": RENAMES,
+        "mailraft.internal.v1.UpdateAccount.freeze_ms": RENAMES,
+        "mailraft.internal.v1.DeleteAccount.alias_target": RENAMES,
+        "mailraft.internal.v1.AccountRecord.frozen_until_ms": RENAMES,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Self
 
 from mailraft.accounts.addresses.name_index import NameIndex
+from mailraft.accounts.addresses.rename_intents import CopyMark
 from mailraft.accounts.addresses.syntax import (
     MailAddress,
     ascii_domain,
@@ -25,6 +27,7 @@ FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 # The name index may be this old. For that long, an existing name can hide a new and more specific
 # name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0
+_READ_ATTEMPTS_MAX: Final = 3
 
 # This returns the name of the user to whom an external login back end assigns an address, or None.
 RecipientLookup = Callable[[MailAddress], Awaitable[str | None]]
@@ -103,7 +106,8 @@ class AddressDirectory:
     """Looks up accounts and aliases for one request, and reads each name at most once.
 
     In the given domains, `user@domain` maps to the name `user`. If no domains are given, this
-    applies to every domain. All lookups raise MailraftError if the store does not respond.
+    applies to every domain. The name of the unfinished copy that a rename makes is another name of
+    the original account. All lookups raise MailraftError if the store does not respond.
     """
 
     def __init__(self, mail: AsyncClient, index: NameIndex, domains: Sequence[str]) -> None:
@@ -112,6 +116,7 @@ class AddressDirectory:
         self._entries: dict[str, DirectoryEntry | None] = {}
         self._accounts: dict[str, account_pb2.Account] = {}
         self._deleted_ms: dict[str, int] = {}  # This is for names that have no account at present.
+        self._unused: set[str] = set()
         self._assumed: dict[str, DirectoryEntry] = {}
         self._index_refreshed = False
 
@@ -152,6 +157,32 @@ class AddressDirectory:
     async def find_name(self, name: str) -> DirectoryEntry | None:
         """Return the account or alias with this name, in any letter case or encoding, or None."""
         return await self._search([(name, "")])
+
+    async def find_exact(self, name: str) -> DirectoryEntry | None:
+        """Return the account or alias with exactly this name, or None, without listing names."""
+        is_valid = name in self._candidate_names(name)
+        return await self._read(name) if is_valid else None
+
+    async def find_former_account(self, address: MailAddress) -> DirectoryEntry | None:
+        """Return the alias that has replaced the account of this address, or None.
+
+        Unlike `find`, this looks behind more specific aliases, such as one that forwards the mail.
+        """
+        for name, extension in self._list_candidates(address):
+            entry = await self._read(name)
+            if entry is not None and len(entry.targets) == 1 and self._deleted_ms.get(name):
+                return entry._replace(extension=extension)
+        return None
+
+    def was_deleted(self, address: MailAddress) -> bool:
+        """Return whether the earlier lookups have found a deleted account for the address."""
+        return any(self._deleted_ms.get(name) for name, _ in self._list_candidates(address))
+
+    def forget_unused_names(self, address: MailAddress) -> None:
+        """Make the next lookup of an address read the names again that were found to be unused."""
+        for name, _ in self._list_candidates(address):
+            if name in self._unused:
+                self._entries.pop(name, None)
 
     async def find_user(self, user_name: str) -> DirectoryEntry:
         """Return the account of a user whom a login back end has named. It may not exist yet.
@@ -290,6 +321,11 @@ class AddressDirectory:
             raise errors.UnavailableError("the list of accounts and aliases is not loaded yet")
         return None
 
+    def _list_candidates(self, address: MailAddress) -> Iterator[tuple[str, str]]:
+        for key, extension in self._search_keys(address):
+            for name in self._candidate_names(key):
+                yield name, extension
+
     def _candidate_names(self, key: str) -> Iterator[str]:
         if len(key) > limits.ALIAS_TARGET_MAX_BYTES or has_control_characters(key):
             return
@@ -301,21 +337,38 @@ class AddressDirectory:
 
     async def _read(self, name: str) -> DirectoryEntry | None:
         if name not in self._entries:
-            self._entries[name] = await self._read_from_store(name)
+            self._entries[name] = entry = await self._read_from_store(name)
+            (self._unused.add if entry is None else self._unused.discard)(name)
         return self._entries[name]
 
     async def _read_from_store(self, name: str) -> DirectoryEntry | None:
-        try:
-            # A lagging replica does not know a new account, and mail for it would bounce.
-            account = await self._client.get_account(name, consistency=Consistency.LEASE)
-        except errors.AccountNotFoundError as error:
-            self._deleted_ms[name] = int(error.metadata.get("deleted_time_ms", 0))
-            if error.metadata.get("is_alias") == "false":  # Nodes of 0.4.0 do not report this.
+        for _ in range(_READ_ATTEMPTS_MAX):
+            try:
+                return await self._read_account(name)
+            except errors.AccountNotFoundError as error:
+                self._deleted_ms[name] = int(error.metadata.get("deleted_time_ms", 0))
+                is_alias = error.metadata.get("is_alias")  # Nodes of 0.4.0 do not report this.
+            if is_alias == "false":
                 return None
             try:
-                alias = await self._client.get_alias(name)
+                return DirectoryEntry.from_alias(await self._client.get_alias(name))
             except errors.AliasNotFoundError:
-                return None
-            return DirectoryEntry.from_alias(alias)
-        self._accounts[name] = account
-        return DirectoryEntry.from_account(account)
+                if is_alias is None:
+                    return None
+                # A rename may have replaced the alias with an account between the two reads.
+        raise errors.UnavailableError("a name keeps changing between an account and an alias")
+
+    async def _read_account(self, name: str) -> DirectoryEntry:
+        """Return the entry of an account, or of its original if it is an unfinished copy."""
+        # A lagging replica does not know a new account, and mail for it would bounce.
+        account = named = await self._client.get_account(name, consistency=Consistency.LEASE)
+        if mark := CopyMark.read(account):
+            with contextlib.suppress(errors.AccountNotFoundError):
+                account = await self._client.get_account(mark.old, consistency=Consistency.LEASE)
+            if account is named or account.incarnation != mark.incarnation:
+                # The copy has taken over, and may have changed since it was read.
+                account = await self._client.get_account(name, consistency=Consistency.LEASE)
+        self._accounts[account.account_id] = account
+        return DirectoryEntry.from_account(account)._replace(
+            predecessor_deleted_ms=named.predecessor_deleted_time_ms
+        )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
@@ -20,6 +21,7 @@ from mailraft.accounts.addresses.directory import (
     canonicalize,
 )
 from mailraft.accounts.addresses.name_index import NameIndex
+from mailraft.accounts.addresses.rename_guard import DomainRenameGuard
 from mailraft.accounts.addresses.syntax import (
     MailAddress,
     ascii_domain,
@@ -103,6 +105,7 @@ class AddressResolver:
         self._client, self._domains, self._look_up = mail, tuple(domains), look_up
         self._index = NameIndex(mail, delimiter=delimiter)
         self.delimiter = self._index.delimiter
+        self._guard = DomainRenameGuard()
 
     @property
     def domains(self) -> Sequence[str]:
@@ -128,7 +131,7 @@ class AddressResolver:
             self._index.check_available()
             return {}
         await expansion.expand(parsed, entry)
-        if expansion.external and not (is_expanded and await expansion.is_retained(parsed, entry)):
+        if expansion.external and not (is_expanded and await expansion.was_retained(parsed, entry)):
             target = next(iter(expansion.external)).to_unquoted()
             raise ExternalTargetError(f"{address} has the external target {target!r}")
         return {
@@ -222,7 +225,9 @@ class AddressResolver:
 
     async def _expand_owners(self, name: str, *, query_backends: bool) -> _Expansion:
         look_up, parsed = self._look_up if query_backends else None, MailAddress.parse(name)
-        expansion = _Expansion(self._new_directory(), self._domains, look_up, catch_all=False)
+        expansion = _Expansion(
+            self._new_directory(), self._domains, look_up, catch_all=False, guard=self._guard
+        )
         entry = await expansion.find(parsed)
         if entry is None and look_up is not None and not parsed.domain:
             entry = await expansion.find(expansion.with_domain(parsed, ""))
@@ -233,14 +238,8 @@ class AddressResolver:
         except AliasLoopError:
             expansion.destinations.clear()
         # Users keep their own address when they forward their mail, with or without a copy.
-        try:
-            own = await expansion.directory.find(parsed, accounts_only=True)
-        except errors.AccountNotAllowedError:  # This gateway could not serve such an account.
-            own = None
-        if own and (
-            not expansion.destinations or own.name in {each[0] for each in expansion.destinations}
-        ):
-            expansion.own_account = own.name
+        with suppress(errors.AccountNotAllowedError):  # This gateway could not serve the account.
+            expansion.own_account = await expansion.find_own_account(parsed, entry)
         return expansion
 
     def _new_directory(self) -> AddressDirectory:
@@ -253,6 +252,7 @@ class AddressResolver:
             self._look_up,
             catch_all=catch_all,
             shallow=shallow,
+            guard=self._guard,
         )
 
 
@@ -278,12 +278,13 @@ class _Expansion:
         *,
         catch_all: bool,
         shallow: bool = False,
+        guard: DomainRenameGuard | None = None,
     ) -> None:
         self.directory, self._domains, self._catch_all = directory, domains, catch_all
         self.destinations: dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]] = {}
         self.external: dict[MailAddress, None] = {}
         self.own_account = ""
-        self._look_up, self._shallow = look_up, shallow
+        self._look_up, self._shallow, self._guard = look_up, shallow, guard
         self._current_targets: dict[tuple[str, str], tuple[str, ...]] = {}
         self._expanded: set[DirectoryEntry] = set()
         self._targets: dict[tuple[MailAddress, str], Sequence[_AliasTarget]] = {}
@@ -297,7 +298,10 @@ class _Expansion:
         """
         while True:
             await self._pacer.checkpoint()
-            entry = await self.directory.find(address)
+            if self._guard is None:
+                entry = await self.directory.find(address)
+            else:
+                entry = await self._guard.find(self.directory, address)
             # A catch-all must not take the mail of a user who has no account yet.
             if entry is None and self._look_up is not None:
                 entry = await self.directory.find_external(address, self._look_up)
@@ -428,6 +432,45 @@ class _Expansion:
             if target.is_self or await self.qualify(target, address.domain) is None:
                 return True
         return False
+
+    async def was_retained(self, address: MailAddress, entry: DirectoryEntry) -> bool:
+        """Return whether an alias address is retained, or was before its account was renamed.
+
+        Postfix does not expand a queued recipient again, so LMTP must still accept the old address
+        of a user who forwards mail. The external targets have received their copies already.
+        """
+        if await self.is_retained(address, entry):
+            return True
+        fold_user = self.directory.delimiter.fold_user
+        has_moved = [*map(fold_user, entry.targets)] == [fold_user(entry.name)]
+        if not has_moved and await self.directory.find_former_account(address) is None:
+            return False
+        return bool(await self.find_own_account(address, entry))
+
+    async def find_own_account(
+        self, address: MailAddress, entry: DirectoryEntry, depth: int = 0
+    ) -> str:
+        """Return the id of the account to which an expanded address belongs, or "" if it has none.
+
+        An alias with one target belongs to the owner of that target, so the address that an
+        account had before a rename still identifies it, wherever the account forwards its mail.
+        """
+        own = await self.directory.find(address, accounts_only=True)
+        if own and (not self.destinations or own.name in {each[0] for each in self.destinations}):
+            return own.name
+        if entry.is_account or depth >= DEPTH_MAX:
+            return ""
+        former = await self.directory.find_former_account(address)
+        for alias in (entry, former) if former and former.name != entry.name else (entry,):
+            if len(alias.targets) == 1 and not await self.directory.is_stale(
+                alias, alias.targets[0], address.domain
+            ):
+                target = await self._resolve(address, alias, alias.targets[0])
+                if target.entry and (
+                    name := await self.find_own_account(target.address, target.entry, depth + 1)
+                ):
+                    return name
+        return ""
 
     async def qualify(self, target: _AliasTarget, domain: str) -> MailAddress | None:
         """Return a fully qualified address that reaches an alias target, or None if there is none.

@@ -29,6 +29,9 @@ class DirectorySnapshot(AddressDirectory):
     def hide(self, name: str) -> None:
         self._by_folded[fold(name)].pop(name, None)
 
+    async def _read(self, name: str) -> DirectoryEntry | None:
+        return self._by_folded.get(fold(name), {}).get(name)
+
     async def _search(
         self, keys: Sequence[tuple[str, str]], *, accounts_only: bool = False
     ) -> DirectoryEntry | None:

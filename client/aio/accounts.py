@@ -23,18 +23,23 @@ class AccountCalls(ClientBase):
         max_messages: int | None = None,
         attributes: Mapping[str, str] | None = None,
         undelete_window_ms: int = 0,
+        replaced_alias_targets: Sequence[str] = (),
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
         """Create an account with its INBOX, and return the account.
 
         `account_id` is 1 to 255 bytes of UTF-8 and is not normalized. `max_bytes` and
         `max_messages` set the quota; 0 means unlimited. If neither is given, the account gets the
-        cluster's default quota. `attributes` are stored but not interpreted.
+        cluster's default quota. `attributes` are stored but not interpreted. If the name is an
+        alias whose targets equal `replaced_alias_targets`, the account replaces it atomically
+        (feature level 5).
 
         Raises AccountExistsError.
         """
         account = calls.build_account(max_bytes, max_messages, attributes, undelete_window_ms)
-        request = account_pb2.CreateAccountRequest(account_id=account_id, account=account)
+        request = account_pb2.CreateAccountRequest(
+            account_id=account_id, account=account, replaced_alias_targets=replaced_alias_targets
+        )
         response: account_pb2.CreateAccountResponse = await self._write(request, args)
         return calls.require_level_met(response.served, with_incarnation(response.account))
 
@@ -81,32 +86,46 @@ class AccountCalls(ClientBase):
         attributes: Mapping[str, str] | None = None,
         undelete_window_ms: int | None = None,
         etag: str = "",
+        freeze_ms: int | None = None,
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
         """Update the account fields whose arguments are not None, and return the account.
 
         `attributes` replaces all existing attributes. If `etag` is given and the account has a
         different etag, EtagMismatchError is raised and nothing changes.
+
+        `freeze_ms` makes other writes to the account fail with OverloadedError for up to a minute,
+        and 0 ends such a freeze (feature level 5).
         """
         values = (max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.UpdateAccountRequest(
             account_id=account_id,
             account=calls.build_account(*values, etag=etag),
             update_mask=calls.build_account_mask(*values),
+            freeze_ms=freeze_ms,
         )
         response: account_pb2.UpdateAccountResponse = await self._write(request, args)
         return calls.require_level_met(response.served, with_incarnation(response.account))
 
     async def delete_account(
-        self, account_id: str, *, force: bool = False, etag: str = "", **args: Unpack[WriteArgs]
+        self,
+        account_id: str,
+        *,
+        force: bool = False,
+        etag: str = "",
+        alias_target: str = "",
+        **args: Unpack[WriteArgs],
     ) -> None:
         """Delete an account permanently.
 
-        An account that contains messages requires `force`.
+        An account that contains messages requires `force`. With `alias_target`, its name
+        atomically becomes an alias of that target (feature level 5).
 
         Raises AccountNotFoundError, AccountNotEmptyError or EtagMismatchError.
         """
-        request = account_pb2.DeleteAccountRequest(account_id=account_id, force=force, etag=etag)
+        request = account_pb2.DeleteAccountRequest(
+            account_id=account_id, force=force, etag=etag, alias_target=alias_target
+        )
         response: account_pb2.DeleteAccountResponse = await self._write(request, args)
         self._session.deleted(account_id, response.state)
         calls.require_level_met(response.served, None)

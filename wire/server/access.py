@@ -288,11 +288,12 @@ def _require_default_accounts(request: Any) -> None:
     """Raise MethodNotAllowedError if a request creates an account with any initial values.
 
     A gateway creates the accounts of users whom a login back end knows. It must not be able to
-    lift the default quota, or to set the attribute that forwards an account's mail.
+    lift the default quota, to replace an alias, or to set the attribute that forwards an account's
+    mail.
     """
     is_batch = isinstance(request, batch_pb2.ExecuteRequest)
     creations = [item.create_account for item in request.items] if is_batch else [request]
-    if any(each.account.ByteSize() for each in creations):
+    if any(each.account.ByteSize() or each.replaced_alias_targets for each in creations):
         raise errors.MethodNotAllowedError(
             "the role gateway may create accounts only with the default settings"
         )

@@ -90,6 +90,14 @@ class AccountChange:
                 },
             )
 
+    def check_not_frozen(self) -> None:
+        """Raise OVERLOADED, which callers treat as temporary, while the account is frozen."""
+        if self.record.frozen_until_ms > self.context.now_ms:
+            raise MailstoreError(
+                error_pb2.ERROR_REASON_OVERLOADED,
+                "the account is frozen while it is being renamed; retry later",
+            )
+
     def check_etag(
         self, expected: command_pb2.AccountState, object_modseq: int, object_name: str
     ) -> None:
@@ -242,9 +250,13 @@ class _AccountCommand(Protocol):
     def HasField(self, field_name: Literal["if_in_state"], /) -> bool: ...  # noqa: N802 - protobuf's
 
 
-def open_account(context: CommandContext, command: _AccountCommand) -> AccountChange:
+def open_account(
+    context: CommandContext, command: _AccountCommand, *, allow_frozen: bool = False
+) -> AccountChange:
     """Open the account that a command names, and check its `if_in_state` precondition."""
     account = AccountChange(context, account_key_prefix(command.account_id))
+    if not allow_frozen:
+        account.check_not_frozen()
     if command.HasField("if_in_state"):
         account.check_state(command.if_in_state)
     return account

@@ -17,6 +17,7 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.accounts import logins
 from mailraft.node.mailstore.accounts.account_change import open_account, to_account_state
 from mailraft.node.mailstore.documents import rows as document_rows
 from mailraft.node.mailstore.errors import MailstoreError
@@ -28,7 +29,7 @@ from mailraft.v1 import error_pb2
 
 def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> command_pb2.Reply:
     """Delete an account. The reply contains the final state of the deleted incarnation."""
-    account = open_account(context, command)
+    account = open_account(context, command, allow_frozen=True)
     record, prefix = account.record, account.prefix
     if command.HasField("if_object"):
         account.check_etag(command.if_object, record.object_modseq, "account")
@@ -51,6 +52,8 @@ def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> comma
     context.txn.delete(keys.account_record(prefix))
     if clear(context, prefix):
         task_queue.enqueue(context.txn, task_queue.NOW, task_queue.CLEAR_ACCOUNT, prefix)
+    if command.alias_target:
+        logins.put_alias(context, command.account_id, [command.alias_target])
     return command_pb2.Reply(format=rules.FORMAT, deleted=command_pb2.DeleteOutcome(), state=state)
 
 

@@ -36,11 +36,19 @@ def create_account(
         raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this id already exists"
         )
-    if context.txn.get(logins.alias_key(command.account_id)) is not None:
+    alias_key = logins.alias_key(command.account_id)
+    alias = context.txn.read(alias_key, record_pb2.AliasRecord)
+    if alias is not None and alias.targets[:] != command.replaced_alias_targets[:]:
         raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an alias with this name already exists"
         )
     tombstone = account_delete.read_tombstone(context.txn, prefix)
+    if alias is not None:
+        context.txn.delete(alias_key)
+        # Gateways ignore alias targets that are older than the deletion of an account. Those that
+        # have reached the replaced alias must reach this account as well.
+        if edited := context.txn.edit(keys.tombstone(prefix), record_pb2.AccountTombstone):
+            edited.deleted_ms = 0
     record = record_pb2.AccountRecord(
         format=rules.FORMAT,
         creation_index=context.entry_index,
@@ -78,9 +86,10 @@ def update_account(
 ) -> command_pb2.Reply:
     """Update the quotas, the undelete window, the attributes and the disabled flag of an account.
 
-    A quota below the current usage removes nothing; it only causes additions to be rejected.
+    A quota below the current usage removes nothing; it only causes additions to be rejected. A
+    freeze ends by itself, so that a caller that has crashed does not block the account.
     """
-    account = open_account(context, command)
+    account = open_account(context, command, allow_frozen=command.HasField("freeze_ms"))
     record = account.record
     if command.HasField("if_object"):
         account.check_etag(command.if_object, record.object_modseq, "account")
@@ -92,6 +101,8 @@ def update_account(
         record.undelete_window_ms = command.undelete_window_ms
     if command.HasField("disabled"):
         record.disabled = command.disabled
+    if command.HasField("freeze_ms"):
+        record.frozen_until_ms = context.now_ms + command.freeze_ms if command.freeze_ms else 0
     if command.set_attributes:
         attributes = rules.normalize_attributes(command.attributes)
         del record.attributes[:]

@@ -7,6 +7,7 @@ account in another shard, or may not exist.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
 
 from mailraft.internal.v1 import command_pb2, record_pb2
@@ -96,17 +97,20 @@ def set_alias(context: CommandContext, command: command_pb2.SetAlias) -> command
         raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this name already exists"
         )
-    if len(command.targets) > rules.ALIAS_TARGETS_MAX:
+    put_alias(context, command.account_id, command.targets)
+    return _make_reply()
+
+
+def put_alias(context: CommandContext, name: str, targets: Sequence[str]) -> None:
+    """Store an alias. The caller must ensure that no account has the same name."""
+    if len(targets) > rules.ALIAS_TARGETS_MAX:
         raise limit_reached_error("targets per alias", rules.ALIAS_TARGETS_MAX)
-    if max(len(target.encode()) for target in command.targets) > rules.ALIAS_TARGET_MAX_BYTES:
+    if max(len(target.encode()) for target in targets) > rules.ALIAS_TARGET_MAX_BYTES:
         raise bad_field_error(
             f"targets: each target must be at most {rules.ALIAS_TARGET_MAX_BYTES} bytes long"
         )
-    record = record_pb2.AliasRecord(
-        format=rules.FORMAT, targets=command.targets, created_ms=context.now_ms
-    )
-    txn.put(key, record)
-    return _make_reply()
+    record = record_pb2.AliasRecord(format=rules.FORMAT, targets=targets, created_ms=context.now_ms)
+    context.txn.put(alias_key(name), record)
 
 
 def alias_key(name: str) -> bytes:

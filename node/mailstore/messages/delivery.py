@@ -72,6 +72,7 @@ def _deliver_one(
         return
     context.txn.begin()
     account = AccountChange(context, prefix)
+    account.check_not_frozen()
     messages.store(account, content, recipient.targets, recipient.keywords, recipient_reply.message)
     recipient_reply.state.CopyFrom(account.close())
     context.txn.commit()

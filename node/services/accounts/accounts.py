@@ -11,6 +11,7 @@ from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services.accounts.logins import check_alias_targets
 from mailraft.node.services.accounts.usage import UsageCalculator
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import documents
@@ -19,6 +20,7 @@ from mailraft.v1 import account_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors, tokens
 
+FREEZE_MAX_MS = 60_000
 _UPDATABLE_FIELDS = (
     "quota",
     "quota.max_bytes",
@@ -46,12 +48,15 @@ class AccountHandler:
                 "account.account_id", "must be empty or equal account_id"
             )
         validate.check_attributes(account.attributes, "account.attributes")
+        if request.replaced_alias_targets:
+            check_alias_targets(request.replaced_alias_targets, "replaced_alias_targets")
         action = command_pb2.CreateAccount(
             account_id=request.account_id,
             quota_bytes=account.quota.max_bytes,
             quota_messages=account.quota.max_messages,
             attributes=convert.to_attribute_records(account.attributes.items()),
             undelete_window_ms=account.undelete_window_ms,
+            replaced_alias_targets=request.replaced_alias_targets,
         )
         serialized = action.SerializeToString(deterministic=True)
         fingerprint = mutations.compute_fingerprint("create_account", serialized)
@@ -128,7 +133,11 @@ class AccountHandler:
         self, request: pb.DeleteAccountRequest, call: HandlerCall
     ) -> pb.DeleteAccountResponse:
         mutations.validate_request(request)
-        action = command_pb2.DeleteAccount(account_id=request.account_id, force=request.force)
+        if request.alias_target:
+            check_alias_targets([request.alias_target], "alias_target")
+        action = command_pb2.DeleteAccount(
+            account_id=request.account_id, force=request.force, alias_target=request.alias_target
+        )
         result = await mutations.commit_action(
             request, call, "delete_account", action, if_object=request.etag
         )
@@ -233,7 +242,7 @@ def _parse_page_token(token: str, token_scope: tuple[str | int, ...]) -> tuple[i
 
 def _build_update_action(request: pb.UpdateAccountRequest) -> command_pb2.UpdateAccount:
     paths = set(request.update_mask.paths)
-    if not paths or not paths <= set(_UPDATABLE_FIELDS):
+    if not (paths or request.HasField("freeze_ms")) or not paths <= set(_UPDATABLE_FIELDS):
         raise validate.bad_field_error(
             "update_mask", f"must contain one or more of: {', '.join(_UPDATABLE_FIELDS)}"
         )
@@ -245,6 +254,10 @@ def _build_update_action(request: pb.UpdateAccountRequest) -> command_pb2.Update
         action.quota_messages = account.quota.max_messages
     if "undelete_window_ms" in paths:
         action.undelete_window_ms = account.undelete_window_ms
+    if request.HasField("freeze_ms"):
+        if request.freeze_ms > FREEZE_MAX_MS:
+            raise validate.bad_field_error("freeze_ms", f"must be at most {FREEZE_MAX_MS}")
+        action.freeze_ms = request.freeze_ms
     if "attributes" in paths:
         validate.check_attributes(account.attributes, "account.attributes")
         action.set_attributes = True

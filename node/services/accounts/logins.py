@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
@@ -229,16 +229,21 @@ def _find_match(hashes: Mapping[str, str], password: str) -> str | None:
     return None
 
 
+def check_alias_targets(targets: Sequence[str], field: str) -> None:
+    """Raise BAD_FIELD unless the values of a field can be the targets of an alias."""
+    if not 1 <= len(targets) <= limits.ALIAS_TARGETS_MAX:
+        raise validate.bad_field_error(
+            field, f"must contain 1 to {limits.ALIAS_TARGETS_MAX} targets"
+        )
+    validate.check_unique(targets, field)
+    for each in targets:
+        validate.check_size(each, field, limits.ALIAS_TARGET_MAX_BYTES)
+
+
 async def SetAlias(request: pb.SetAliasRequest, call: HandlerCall) -> pb.SetAliasResponse:
     mutations.validate_request(request)
     targets = request.targets
-    if not 1 <= len(targets) <= limits.ALIAS_TARGETS_MAX:
-        raise validate.bad_field_error(
-            "targets", f"must contain 1 to {limits.ALIAS_TARGETS_MAX} targets"
-        )
-    validate.check_unique(targets, "targets")
-    for each in targets:
-        validate.check_size(each, "targets", limits.ALIAS_TARGET_MAX_BYTES)
+    check_alias_targets(targets, "targets")
     if request.write_options.if_in_state:
         raise validate.bad_field_error(
             "write_options.if_in_state", "must be empty because an alias has no state token"

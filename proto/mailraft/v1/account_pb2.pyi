@@ -231,6 +231,7 @@ class CreateAccountRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
+    REPLACED_ALIAS_TARGETS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     @_builtins.property
@@ -242,6 +243,13 @@ class CreateAccountRequest(_message.Message):
         (Settings.default_max_bytes), which is unlimited unless it was changed.
         """
 
+    @_builtins.property
+    def replaced_alias_targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the ID is the name of an alias with exactly these targets, the account replaces that alias
+        atomically, and other aliases that deliver to the name continue to do so. Requires feature
+        level 5. A gateway must leave it empty.
+        """
+
     def __init__(
         self,
         *,
@@ -249,10 +257,11 @@ class CreateAccountRequest(_message.Message):
         request_id: _builtins.bytes = ...,
         write_options: _common_pb2.WriteOptions | None = ...,
         account: Global___Account | None = ...,
+        replaced_alias_targets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_id", b"account_id", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_id", b"account_id", "replaced_alias_targets", b"replaced_alias_targets", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -423,8 +432,14 @@ class UpdateAccountRequest(_message.Message):
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
     UPDATE_MASK_FIELD_NUMBER: _builtins.int
+    FREEZE_MS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
+    freeze_ms: _builtins.int
+    """Freezes the account for this long, at most 60,000 ms, and 0 ends a freeze. Writes to a frozen
+    account fail with OVERLOADED, except for DeleteAccount and for updates that have this field. A
+    rename uses it to copy the last changes. The mask may then be empty. Requires feature level 5.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
@@ -446,12 +461,15 @@ class UpdateAccountRequest(_message.Message):
         write_options: _common_pb2.WriteOptions | None = ...,
         account: Global___Account | None = ...,
         update_mask: _field_mask_pb2.FieldMask | None = ...,
+        freeze_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms", "account", b"account", "freeze_ms", b"freeze_ms", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_id", b"account_id", "request_id", b"request_id", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms", "account", b"account", "account_id", b"account_id", "freeze_ms", b"freeze_ms", "request_id", b"request_id", "update_mask", b"update_mask", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__freeze_ms: _TypeAlias = _typing.Literal["freeze_ms"]  # noqa: Y015
+    _WhichOneofArgType__freeze_ms: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__freeze_ms) -> _WhichOneofReturnType__freeze_ms | None: ...
 
 Global___UpdateAccountRequest: _TypeAlias = UpdateAccountRequest  # noqa: Y015
 
@@ -491,12 +509,17 @@ class DeleteAccountRequest(_message.Message):
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
+    ALIAS_TARGET_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     force: _builtins.bool
     """Deletes the account even if it contains messages."""
     etag: _builtins.str
     """If not empty, it must match the account's current etag."""
+    alias_target: _builtins.str
+    """If not empty, the account's ID atomically becomes an alias with this target, so that the name
+    is never unused. Requires feature level 5; older nodes ignore it.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     def __init__(
@@ -507,10 +530,11 @@ class DeleteAccountRequest(_message.Message):
         write_options: _common_pb2.WriteOptions | None = ...,
         force: _builtins.bool = ...,
         etag: _builtins.str = ...,
+        alias_target: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "etag", b"etag", "force", b"force", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "alias_target", b"alias_target", "etag", b"etag", "force", b"force", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -315,6 +315,7 @@ class CreateAccount(_message.Message):
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     RESTORE_EPOCH_FIELD_NUMBER: _builtins.int
     LAST_UID_VALIDITY_FIELD_NUMBER: _builtins.int
+    REPLACED_ALIAS_TARGETS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
@@ -328,6 +329,10 @@ class CreateAccount(_message.Message):
     last_uid_validity: _builtins.int
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
+    @_builtins.property
+    def replaced_alias_targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If the name is an alias with exactly these targets, the account replaces that alias."""
+
     def __init__(
         self,
         *,
@@ -338,10 +343,11 @@ class CreateAccount(_message.Message):
         undelete_window_ms: _builtins.int = ...,
         restore_epoch: _builtins.int = ...,
         last_uid_validity: _builtins.int = ...,
+        replaced_alias_targets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "last_uid_validity", b"last_uid_validity", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "last_uid_validity", b"last_uid_validity", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "replaced_alias_targets", b"replaced_alias_targets", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -360,6 +366,7 @@ class UpdateAccount(_message.Message):
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     DISABLED_FIELD_NUMBER: _builtins.int
+    FREEZE_MS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
@@ -367,6 +374,8 @@ class UpdateAccount(_message.Message):
     """If `set_attributes` is true, `attributes` replaces all attributes."""
     undelete_window_ms: _builtins.int
     disabled: _builtins.bool
+    freeze_ms: _builtins.int
+    """Freezes the account for this long from the time of the command. 0 ends a freeze."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -391,13 +400,16 @@ class UpdateAccount(_message.Message):
         if_in_state: Global___AccountState | None = ...,
         undelete_window_ms: _builtins.int | None = ...,
         disabled: _builtins.bool | None = ...,
+        freeze_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "disabled", b"disabled", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "disabled", b"disabled", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "disabled", b"disabled", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disabled", b"_disabled", "_freeze_ms", b"_freeze_ms", "_quota_bytes", b"_quota_bytes", "_quota_messages", b"_quota_messages", "_undelete_window_ms", b"_undelete_window_ms", "account_id", b"account_id", "attributes", b"attributes", "disabled", b"disabled", "freeze_ms", b"freeze_ms", "if_in_state", b"if_in_state", "if_object", b"if_object", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "set_attributes", b"set_attributes", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disabled: _TypeAlias = _typing.Literal["disabled"]  # noqa: Y015
     _WhichOneofArgType__disabled: _TypeAlias = _typing.Literal["_disabled", b"_disabled"]  # noqa: Y015
+    _WhichOneofReturnType__freeze_ms: _TypeAlias = _typing.Literal["freeze_ms"]  # noqa: Y015
+    _WhichOneofArgType__freeze_ms: _TypeAlias = _typing.Literal["_freeze_ms", b"_freeze_ms"]  # noqa: Y015
     _WhichOneofReturnType__quota_bytes: _TypeAlias = _typing.Literal["quota_bytes"]  # noqa: Y015
     _WhichOneofArgType__quota_bytes: _TypeAlias = _typing.Literal["_quota_bytes", b"_quota_bytes"]  # noqa: Y015
     _WhichOneofReturnType__quota_messages: _TypeAlias = _typing.Literal["quota_messages"]  # noqa: Y015
@@ -406,6 +418,8 @@ class UpdateAccount(_message.Message):
     _WhichOneofArgType__undelete_window_ms: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disabled) -> _WhichOneofReturnType__disabled | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__freeze_ms) -> _WhichOneofReturnType__freeze_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__quota_bytes) -> _WhichOneofReturnType__quota_bytes | None: ...
     @_typing.overload
@@ -614,8 +628,11 @@ class DeleteAccount(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     IF_OBJECT_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    ALIAS_TARGET_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     force: _builtins.bool
+    alias_target: _builtins.str
+    """If not empty, the name becomes an alias with this target."""
     @_builtins.property
     def if_object(self) -> Global___AccountState: ...
     @_builtins.property
@@ -627,10 +644,11 @@ class DeleteAccount(_message.Message):
         force: _builtins.bool = ...,
         if_object: Global___AccountState | None = ...,
         if_in_state: Global___AccountState | None = ...,
+        alias_target: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "if_object", b"if_object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "alias_target", b"alias_target", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
