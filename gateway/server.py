@@ -12,8 +12,8 @@ from typing import Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
-from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
+from mailraft.gateway.auth.identity import create_resolver
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
 from mailraft.gateway.auth.recipients import ExternalRecipients
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -146,8 +146,8 @@ class Gateway:
         self._monitor_task = asyncio.create_task(self._monitor())
         domains = [*options.domains, *options.logins.recipient_domains]
         recipients = ExternalRecipients(options.logins.external_backends, domains, self._metrics)
-        addresses = AddressResolver(
-            self._client, options.domains, recipients.look_up, delimiter=options.recipient_delimiter
+        addresses = create_resolver(
+            self._client, options.domains, recipients, options.recipient_delimiter
         )
         logins = LoginManager(
             self._client,

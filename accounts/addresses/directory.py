@@ -29,8 +29,8 @@ FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 INDEX_MAX_AGE_S: Final = 5.0
 _READ_ATTEMPTS_MAX: Final = 3
 
-# This returns the name of the user to whom an external login back end assigns an address, or None.
-RecipientLookup = Callable[[MailAddress], Awaitable[str | None]]
+# This returns the ids of the accounts to which the external login back ends assign an address.
+RecipientLookup = Callable[[MailAddress], Awaitable[tuple[str, ...]]]
 
 
 class UnusableNameError(errors.UnavailableError):
@@ -46,7 +46,8 @@ class DirectoryEntry(NamedTuple):
     `targets` holds the targets of an alias or the forwarding addresses of an account, and
     `targets_set_ms` the time at which they were stored, or 0 if that is unknown. `extension` is the
     address extension that `name` did not match. `predecessor_deleted_ms` is the time at which an
-    earlier account with the same name was deleted, or 0 if there was none.
+    earlier account with the same name was deleted, or 0 if there was none. `co_owners` holds the
+    further accounts to which a login back end assigns the same address.
     """
 
     name: str
@@ -55,6 +56,7 @@ class DirectoryEntry(NamedTuple):
     extension: str = ""
     targets_set_ms: int = 0
     predecessor_deleted_ms: int = 0
+    co_owners: tuple[DirectoryEntry, ...] = ()
 
     @classmethod
     def from_account(cls, account: account_pb2.Account) -> Self:
@@ -222,13 +224,37 @@ class AddressDirectory:
     ) -> DirectoryEntry | None:
         """Return the account to which a login back end assigns the address, or None."""
         user, extension = self.delimiter.split(address.local_part)
-        if name := await look_up(address):
-            return await self.find_user(name)
+        if entry := await self._find_users(await look_up(address)):
+            return entry
         if user != address.local_part and (
-            name := await look_up(address._replace(local_part=user))
+            entry := await self._find_users(await look_up(address._replace(local_part=user)))
         ):
-            return (await self.find_user(name))._replace(extension=extension)
+            return entry._replace(extension=extension)
         return None
+
+    async def find_external_owner(
+        self, address: MailAddress, look_up: RecipientLookup
+    ) -> DirectoryEntry | None:
+        """Return the account that has an address which the store takes for an extended address.
+
+        With the delimiter `-`, the account `anna` must not take the mail of the user `anna-maria`.
+        """
+        try:
+            return await self._find_users(await look_up(address))
+        except errors.UnavailableError as error:
+            # Hardly any user's own address has a plus sign, so such mail continues in an outage.
+            has_plus = address.local_part.startswith(f"{self.delimiter.strip(address).local_part}+")
+            if isinstance(error, UnusableNameError) or not has_plus:
+                raise
+            return None
+
+    async def _find_users(self, names: Sequence[str]) -> DirectoryEntry | None:
+        """Return the first of the users' accounts, with the others and all forwarding addresses."""
+        entries = [await self.find_user(each) for each in names]
+        if len(entries) <= 1:
+            return entries[0] if entries else None
+        targets = dict.fromkeys(target for each in entries for target in each.targets)
+        return entries[0]._replace(targets=tuple(targets), co_owners=tuple(entries[1:]))
 
     async def find_catch_all(self, domain: str) -> DirectoryEntry | None:
         """Return the catch-all alias `@domain`, or None if the domain has none."""

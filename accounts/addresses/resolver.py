@@ -152,9 +152,10 @@ class AddressResolver:
             return expansion.own_account
         return accounts.pop() if len(accounts) == 1 and not expansion.external else ""
 
-    async def find_user_account(self, user_name: str) -> str:
-        """Return the id of the account, existing or not, of a user whom a back end has named."""
-        return (await self._new_directory().find_user(user_name)).name
+    async def find_user(self, user_name: str) -> account_pb2.Account:
+        """Return the account that is named after a user, or only its id if it does not exist."""
+        directory = self._new_directory()
+        return directory.get_account(await directory.find_user(user_name))
 
     def canonicalize(self, name: str) -> str:
         """Return the form that all spellings of a user name have in common."""
@@ -305,6 +306,10 @@ class _Expansion:
             # A catch-all must not take the mail of a user who has no account yet.
             if entry is None and self._look_up is not None:
                 entry = await self.directory.find_external(address, self._look_up)
+            elif entry and entry.is_account and entry.extension and self._look_up is not None:
+                owner = await self.directory.find_external_owner(address, self._look_up)
+                # A hook may itself ignore the extension, and name the same account.
+                entry = owner if owner and owner.name != entry.name else entry
             if entry is None and self._catch_all and address.local_part:
                 entry = await self.directory.find_catch_all(address.domain)
             if entry is None or not entry.targets:
@@ -381,6 +386,8 @@ class _Expansion:
         if entry.is_account:
             destination = DeliveryTarget(entry.name, entry.extension)
             self.destinations.setdefault(destination, (self.directory.get_account(entry), address))
+        for each in entry.co_owners:
+            await self.expand(address, each._replace(targets=(), extension=entry.extension), path)
         if not entry.targets:
             return
         direct_targets = await self.resolve_targets(address, entry)

@@ -1,11 +1,9 @@
-"""Maps the users of external login back ends to accounts, and creates those accounts."""
+"""Creates the accounts of the users of external login back ends."""
 
 from __future__ import annotations
 
 import logging
 
-from mailraft.accounts.addresses.directory import UnusableNameError
-from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
@@ -14,18 +12,6 @@ from mailraft.v1 import account_pb2
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
-
-
-async def find_user_account(addresses: AddressResolver, user_name: str) -> str:
-    """Return the id of the account, existing or not, of a user whom a back end has named.
-
-    Raises MailraftError.
-    """
-    try:
-        return await addresses.find_user_account(user_name)
-    except UnusableNameError as error:
-        log.warning("%s", error)
-        raise
 
 
 async def provide_account(mail: AsyncClient, account_id: str) -> account_pb2.Account:

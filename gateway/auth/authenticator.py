@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import NamedTuple
@@ -71,7 +71,9 @@ class Authenticator(ABC):
     name: str  # This identifies the back end in settings, logs and metrics.
     secret_kind = SecretKind.PASSWORD
     timeout_s = 5.0  # A call is cancelled after this time.
-    knows_recipients = False  # Whether find_recipient is called.
+    knows_recipients = False  # Whether find_recipients is called.
+    knows_login_names = False  # Whether find_login_name and list_addresses are called.
+    names_users_by_address = False  # Whether the name of each user is that user's own address.
     # A token back end can name its `scope` and `openid-configuration` (RFC 7628 section 3.2.2).
     error_challenge_fields: Mapping[str, str] = MappingProxyType({})
 
@@ -84,6 +86,25 @@ class Authenticator(ABC):
 
         The address is in canonical form (see `fold`) and has a domain. The result must be the name
         that `authenticate` returns for that user. Raises BackendUnavailableError.
+        """
+        return None
+
+    async def find_recipients(self, address: str) -> Sequence[str]:
+        """Return the names of all users who have an address, if several can share one."""
+        name = await self.find_recipient(address)
+        return [name] if name else []
+
+    async def find_login_name(self, login_name: str) -> str | None:
+        """Return the name that `authenticate` would return for a login name, or None.
+
+        Raises BackendUnavailableError.
+        """
+        return None
+
+    async def list_addresses(self, name: str) -> Sequence[str] | None:
+        """Return the addresses of the user with this name, or None if there is no such user.
+
+        Raises BackendUnavailableError.
         """
         return None
 

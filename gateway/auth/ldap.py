@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Sequence
 from typing import Final
 
 from mailraft.accounts.addresses.syntax import MailAddress, has_control_characters
@@ -48,12 +49,14 @@ class LdapAuthenticator(Authenticator):
     """
 
     name = "ldap"
+    knows_login_names = True
 
     def __init__(self, options: LdapOptions) -> None:
         self._options, self._pool = options, LdapWorkerPool(options)
         self._current_url = options.urls[0]
         self.timeout_s = (options.timeout_s + WORKER_START_S) * len(options.urls)
         self.knows_recipients = bool(options.recipient_filter)
+        self.names_users_by_address = options.name_attribute.lower() == "mail"
 
     async def authenticate(self, request: AuthenticationRequest) -> Accepted | Refusal:
         # A bind with an empty password succeeds as anonymous (RFC 4513 section 5.1.2), and bonsai
@@ -62,12 +65,25 @@ class LdapAuthenticator(Authenticator):
             return Refusal.REJECTED
         response = await self._look_up(self._options.user_filter, request.name, request.secret)
         if response.status == "found":
-            return Accepted(response.text)
+            return Accepted(response.names[0])
         return Refusal.REJECTED if response.status == "rejected" else Refusal.UNKNOWN_USER
 
     async def find_recipient(self, address: str) -> str | None:
-        response = await self._look_up(self._options.recipient_filter, address)
-        return response.text if response.status == "found" else None
+        return _get_only_name(await self.find_recipients(address))
+
+    async def find_recipients(self, address: str) -> Sequence[str]:
+        return (await self._look_up(self._options.recipient_filter, address)).names
+
+    async def find_login_name(self, login_name: str) -> str | None:
+        template = self._options.user_filter
+        # Without a password, a filter such as (uid=%n) would take a guest's address for a user's.
+        if MailAddress.parse(login_name).domain and "%n" in template and "%d" not in template:
+            return None
+        return _get_only_name((await self._look_up(template, login_name)).names)
+
+    async def list_addresses(self, name: str) -> Sequence[str] | None:
+        response = await self._look_up(f"({self._options.name_attribute}=%u)", name)
+        return response.addresses if response.status == "found" else None
 
     async def check(self) -> None:
         """Search with each filter on every server, so that a failed replica is noticed too."""
@@ -105,3 +121,9 @@ class LdapAuthenticator(Authenticator):
                 if url == self._current_url:
                     self._current_url = urls[(urls.index(url) + 1) % len(urls)]
         raise BackendUnavailableError("; ".join(failures))
+
+
+def _get_only_name(names: Sequence[str]) -> str | None:
+    if len(set(names)) > 1:
+        raise BackendUnavailableError("the filter matches more than one entry")
+    return names[0] if names else None

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import signal
 import socket
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
@@ -22,8 +24,12 @@ from typing import Any, Final, Literal, NamedTuple
 # A firewall can drop an idle connection silently, and the next search would then time out.
 CONNECTION_IDLE_MAX_S: Final = 60.0
 # These result codes of a bind (RFC 4511 appendix A) concern the user: constraintViolation for a
-# locked account, inappropriateAuthentication for one without a password, and invalidCredentials.
-_REJECTION_CODES: Final = (19, 48, 49)
+# locked account, inappropriateAuthentication for one without a password, invalidCredentials, and
+# unwillingToPerform, with which FreeIPA and 389 Directory Server report a disabled account.
+_REJECTION_CODES: Final = (19, 48, 49, 53)
+# A filter that matches more entries than this is considered to be wrong.
+ENTRIES_MAX: Final = 100
+_ADDRESS_ATTRIBUTE: Final = "mail"
 _BASE_OBJECT, _WHOLE_SUBTREE = 0, 2
 
 
@@ -45,7 +51,7 @@ class LdapOptions:
 
 
 class LdapRequest(NamedTuple):
-    """A search for one user on one server, followed by a bind if there is a password."""
+    """A search on one server. If there is a password, a bind as the only entry follows."""
 
     url: str
     search_filter: str
@@ -53,13 +59,16 @@ class LdapRequest(NamedTuple):
 
 
 class LdapResponse(NamedTuple):
-    """The result of a request. `text` is the user's name if it is `found`, or the error's cause.
+    """The result of a request. `text` is the cause of an error.
 
+    `names` holds the user name of each entry that was found, and `addresses` their mail addresses.
     Another server may succeed after `server_error`, but would have the same `entry_error`.
     """
 
     status: Literal["found", "unknown", "rejected", "entry_error", "server_error"] = "unknown"
     text: str = ""
+    names: Sequence[str] = ()
+    addresses: Sequence[str] = ()
 
 
 class _ServerError(Exception):
@@ -77,6 +86,9 @@ class _Directory:
         import bonsai  # noqa: PLC0415  # It is optional, and only the worker process needs it.
 
         self._bonsai, self._options = bonsai, options
+        names = (options.name_attribute, _ADDRESS_ATTRIBUTE, "objectClass")
+        self._attributes = list({each.lower(): each for each in names}.values())
+        _keep_names_verbatim(bonsai.LDAPDN)
         self._connection: Any = None
         self._url, self._last_used_s = "", 0.0
 
@@ -85,10 +97,14 @@ class _Directory:
             entries = self._search(request.url, request.search_filter)
             if not entries:
                 return LdapResponse("unknown")
-            dn, name = self._identify(entries)
-            if request.password is None or self._bind(request.url, dn, request.password):
-                return LdapResponse("found", name)
-            return LdapResponse("rejected")
+            names = sorted(self._get_user_name(each) for each in entries)
+            if request.password is not None:
+                if len(entries) > 1:
+                    raise _EntryError("the filter matches more than one entry")
+                if not self._bind(request.url, str(entries[0].dn), request.password):
+                    return LdapResponse("rejected")
+            addresses = [text for each in entries for text in _get_texts(each, _ADDRESS_ATTRIBUTE)]
+            return LdapResponse("found", names=names, addresses=addresses)
         except _EntryError as error:
             return LdapResponse("entry_error", str(error))
         except _ServerError as error:
@@ -112,28 +128,28 @@ class _Directory:
         return self._search_once(search_filter)
 
     def _search_once(self, search_filter: str) -> list[Any]:
-        base_dn, attributes = self._options.base_dn, [self._options.name_attribute]
+        base_dn, attributes = self._options.base_dn, self._attributes
         search = self._connection.search
         try:
-            entries = list(search(base_dn, _WHOLE_SUBTREE, search_filter, attributes, sizelimit=2))
+            entries = list(
+                search(base_dn, _WHOLE_SUBTREE, search_filter, attributes, sizelimit=ENTRIES_MAX)
+            )
             # bonsai reports noSuchObject and referrals as an empty result, which would bounce mail.
             if entries or search(base_dn, _BASE_OBJECT, "(objectClass=*)", ["1.1"]):
-                return entries
+                # A contact of Active Directory is an entry of the address book, not a user.
+                return [e for e in entries if "contact" not in _get_texts(e, "objectClass")]
             reason = "base_dn does not exist on it, or bind_dn may not read that entry"
         except self._bonsai.SizeLimitError:
-            raise _EntryError("the filter matches more than one entry") from None
+            raise _EntryError(f"the filter matches more than {ENTRIES_MAX} entries") from None
         except self._bonsai.LDAPError as error:
             # Only the first sentence is libldap's. The rest is the server's, and may name the user.
             reason = f"the search has failed: {str(error).partition('. ')[0]}"
         self._disconnect()
         raise _ServerError(reason)
 
-    def _identify(self, entries: list[Any]) -> tuple[str, str]:
-        """Return the distinguished name and the user name of the only entry."""
-        if len(entries) > 1:
-            raise _EntryError("the filter matches more than one entry")
+    def _get_user_name(self, entry: Any) -> str:
         attribute = self._options.name_attribute
-        dn, values = str(entries[0].dn), entries[0].get(attribute) or []
+        dn, values = str(entry.dn), entry.get(attribute) or []
         # The values have no defined order, so choosing one could move a user to another account.
         if not dn or len(values) != 1:
             raise _EntryError(
@@ -141,7 +157,7 @@ class _Directory:
                 "but needs exactly one"
             )
         try:
-            return dn, values[0].decode()
+            return str(values[0], "utf-8")
         except UnicodeDecodeError:
             raise _EntryError(f"the name_attribute {attribute} is not text") from None
 
@@ -165,10 +181,13 @@ class _Directory:
         # Following a referral would contact a server that the administrator has not configured.
         client.set_server_chase_referrals(False)
         client.set_ignore_referrals(True)
-        client.set_raw_attributes([options.name_attribute])  # Otherwise "007" would become 7.
+        client.set_raw_attributes(self._attributes)  # Otherwise "007" would become 7.
         if dn:
             client.set_credentials("SIMPLE", user=dn, password=password)
-        return client.connect()
+        try:
+            return client.connect()
+        except SystemError:  # bonsai raises this if the server closes the connection in a bind.
+            raise _ServerError("it has closed the connection during a bind") from None
 
     def _describe_connection_error(self, url: str, error: Exception) -> str:
         if not (self._options.start_tls or url.startswith("ldaps:")):
@@ -182,6 +201,21 @@ class _Directory:
             with suppress(self._bonsai.LDAPError):
                 self._connection.close()
         self._connection = None
+
+
+def _get_texts(entry: Any, attribute: str) -> list[str]:
+    """Return the values of an attribute in lower case."""
+    return [each.decode(errors="replace").lower() for each in entry.get(attribute) or []]
+
+
+def _keep_names_verbatim(dn_class: Any) -> None:
+    r"""Make bonsai keep the DN of an entry as the server has sent it, in this process.
+
+    bonsai rejects "#" and "=" within a value, which RFC 4514 allows, and it turns `\5C2C` into a
+    separator. A DN is only ever sent back to its server, so it need not be parsed.
+    """
+    dn_class._dnregex = re.compile("")
+    dn_class._LDAPDN__sanitize = staticmethod(lambda text, _reverse=False: text)
 
 
 def main() -> None:

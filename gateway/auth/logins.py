@@ -7,13 +7,20 @@ import logging
 import time
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
+from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, has_control_characters
+from mailraft.accounts.addresses.syntax import (
+    MailAddress,
+    ascii_domain,
+    fold,
+    has_control_characters,
+)
 from mailraft.client import AsyncClient
-from mailraft.gateway.auth.accounts import find_user_account, provide_account
+from mailraft.gateway.auth.accounts import provide_account
 from mailraft.gateway.auth.authenticator import (
     Accepted,
     AuthenticationRequest,
@@ -23,6 +30,8 @@ from mailraft.gateway.auth.authenticator import (
     SecretKind,
 )
 from mailraft.gateway.auth.calls import BackendCalls
+from mailraft.gateway.auth.identity import SUBSTITUTE_DOMAIN, IdentityResolver
+from mailraft.gateway.auth.recipients import BackendUser, ExternalRecipients
 from mailraft.gateway.auth.store import STORE, StoreAuthenticator, read_account
 from mailraft.gateway.auth.throttle import LoginThrottle, ThrottledUser, get_network
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -145,6 +154,7 @@ class _Progress:
     account_id: str = ""
     master_id: str = ""
     backend: str = ""
+    user_name: str = ""  # This is the user's name according to the back end.
 
 
 class LoginManager:
@@ -173,6 +183,10 @@ class LoginManager:
             for each in options.backends
         ]
         self._chain = [BackendCalls(each, "login", metrics) for each in backends]
+        self._uses_store = any(each.name == STORE for each in backends)
+        domains = [*addresses.domains, *options.recipient_domains]
+        recipients = ExternalRecipients(options.external_backends, domains, metrics)
+        self._identities = IdentityResolver(mail, addresses, recipients)
         self.secret_kinds = frozenset(each.secret_kind for each in backends)
         self.error_challenge_fields: Mapping[str, str] = {
             key: value for each in backends for key, value in each.error_challenge_fields.items()
@@ -213,16 +227,17 @@ class LoginManager:
         """Return the user to whom the credentials belong."""
         credentials, account, claimed = progress.credentials, None, None
         if credentials.kind is SecretKind.PASSWORD:
-            account = await self._find_login_account(credentials.name)
+            account = await self._find_login_account(credentials.name, progress.peer)
             # An unknown name is also throttled, so that a client cannot tell it from an account.
             claimed = _identify(account) if account else self._identify_unknown(credentials.name)
             progress.account_id = account.account_id if account else ""
         request = AuthenticationRequest(
             credentials.name, credentials.secret, progress.peer, progress.listener, account
         )
-        progress.backend, accepted = await self._query_backends(request, credentials.kind, claimed)
+        backend, accepted = await self._query_backends(request, credentials.kind, claimed)
+        progress.backend, progress.user_name = backend.name, accepted.name
         if account is None or not accepted.incarnation:
-            account = await self._provide_account(accepted.name, credentials.kind)
+            account = await self._provide_account(BackendUser(accepted.name, backend), credentials)
         progress.account_id = account.account_id
         user = self._admit(account)
         self._throttle.trust(get_network(progress.peer), _identify(account))
@@ -231,11 +246,16 @@ class LoginManager:
         modseq = accepted.modseq or user.modseq
         return user._replace(modseq=modseq, password_name=accepted.password_name)
 
-    async def _provide_account(self, user_name: str, kind: SecretKind) -> account_pb2.Account:
+    async def _provide_account(
+        self, user: BackendUser, credentials: LoginCredentials
+    ) -> account_pb2.Account:
         """Return the account of a user whom a back end has accepted, and create it if necessary."""
-        account_id = await find_user_account(self._addresses, user_name)
+        if credentials.kind is not SecretKind.TOKEN:
+            account_id = await self._identities.find_account(user, credentials.name)
+            return await provide_account(self._client, account_id)
+        account_id = await self._identities.find_token_account(user)
         domain = MailAddress.parse(account_id).domain  # A new local account has no domain.
-        if kind is not SecretKind.TOKEN or not domain or domain in self._recipient_domains:
+        if domain in ("", SUBSTITUTE_DOMAIN, *self._recipient_domains):
             return await provide_account(self._client, account_id)
         # OpenID providers also issue tokens to guests, who must not be able to relay mail.
         if account := await read_account(self._client, account_id):
@@ -248,8 +268,8 @@ class LoginManager:
 
     async def _query_backends(
         self, request: AuthenticationRequest, kind: SecretKind, claimed: ThrottledUser
-    ) -> tuple[str, Accepted]:
-        """Return the name and the verdict of the first back end that accepts the credentials."""
+    ) -> tuple[Authenticator, Accepted]:
+        """Return the first back end that accepts the credentials, and its verdict."""
         throttle, network = self._throttle, get_network(request.peer)
         chain = [each for each in self._chain if _can_verify(each.backend, request, kind)]
         refused_by: list[str] = []
@@ -271,7 +291,7 @@ class LoginManager:
                 continue
             if isinstance(verdict, Accepted):
                 throttle.forget_refusals(refused_by, claimed)
-                return backend.name, verdict
+                return backend, verdict
             throttle.record_refusal(backend.name, claimed)
             refused_by.append(backend.name)
         if outage is not None:
@@ -284,11 +304,20 @@ class LoginManager:
         name, own_id = progress.credentials.authorization_id, user.account_id
         if name in ("", progress.credentials.name):
             return user
-        account_id = await self._addresses.find_login_account(name, query_backends=True)
+        if progress.credentials.kind is SecretKind.TOKEN and fold(name) == fold(progress.user_name):
+            return user
+        is_master = own_id in self._master_ids
+        account_id = await self._addresses.find_login_account(name)
+        if account_id != own_id and not (account_id and is_master):
+            account_id = (
+                await self._identities.find_login_account(name)
+                or account_id
+                or await self._addresses.find_login_account(name, query_backends=True)
+            )
         if account_id == own_id:
             return user
         progress.account_id, progress.master_id = account_id, own_id
-        if not account_id or own_id not in self._master_ids:
+        if not account_id or not is_master:
             raise AuthorizationError
         account = await provide_account(self._client, account_id)
         return self._admit(account)._replace(master=user)
@@ -299,8 +328,19 @@ class LoginManager:
             raise AccountDisabledError
         return AuthenticatedUser(account.account_id, account.incarnation, account.highest_modseq)
 
-    async def _find_login_account(self, name: str) -> account_pb2.Account | None:
+    async def _find_login_account(self, name: str, peer: str) -> account_pb2.Account | None:
+        """Return the existing account against whose passwords a login name is checked."""
         account_id = await self._addresses.find_login_account(name)
+        # A password in the store also works with an address that only a back end knows.
+        if (
+            not account_id
+            and self._uses_store
+            and MailAddress.parse(name).domain
+            and self._throttle.admit(get_network(peer), None)
+        ):
+            # The back end is also asked for the password, which then reports the failure.
+            with suppress(BackendUnavailableError, UnusableNameError):
+                account_id = await self._addresses.find_login_account(name, query_backends=True)
         return await read_account(self._client, account_id) if account_id else None
 
     def _identify_unknown(self, name: str) -> ThrottledUser:

@@ -1,10 +1,11 @@
-"""Asks the login back ends which user receives the mail for an address, and caches the answers."""
+"""Asks the login back ends which user has an address or a login name."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 from cachetools import TTLCache
 
@@ -24,12 +25,24 @@ from mailraft.wire import limits
 KNOWN_TTL_S, UNKNOWN_TTL_S = 60.0, 5.0
 CACHED_ADDRESSES_MAX: Final = 10_000
 
+T = TypeVar("T")
+
+
+class BackendUser(NamedTuple):
+    """A user, under the name that one login back end uses."""
+
+    name: str
+    backend: Authenticator
+
 
 class ExternalRecipients:
-    """Looks up the addresses of some domains in the back ends that know recipients.
+    """Looks up users in the back ends, and caches the answers about recipients.
 
     Postfix also looks up the recipients of outgoing mail. Limiting the domains keeps those
     addresses from the back ends, and keeps outgoing mail flowing while a back end is down.
+
+    All lookups raise BackendUnavailableError. A later back end is not asked in that case, because
+    it might name another user, and a delivery cannot be undone.
     """
 
     def __init__(
@@ -39,37 +52,72 @@ class ExternalRecipients:
         metrics: GatewayMetrics,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._chain = [
-            BackendCalls(each, "recipient", metrics) for each in backends if each.knows_recipients
+        # These are the back ends that can be asked about a user who has sent no credentials.
+        self.backends = [
+            each for each in backends if each.knows_recipients or each.knows_login_names
         ]
-        self._domains = {ascii_domain(each) for each in domains} if self._chain else set()
+        self._calls = {each: BackendCalls(each, "recipient", metrics) for each in self.backends}
+        self._domains = {ascii_domain(each) for each in domains}
         # The caches are separate, so that mail to invented addresses evicts no real user.
-        self._known: TTLCache[str, str] = TTLCache(CACHED_ADDRESSES_MAX, KNOWN_TTL_S, now)
+        self._known: TTLCache[str, Sequence[BackendUser]] = TTLCache(
+            CACHED_ADDRESSES_MAX, KNOWN_TTL_S, now
+        )
         self._unknown: TTLCache[str, None] = TTLCache(CACHED_ADDRESSES_MAX, UNKNOWN_TTL_S, now)
 
-    async def look_up(self, address: MailAddress) -> str | None:
-        """Return the name of the user who has the address, or None.
+    def is_served(self, address: MailAddress) -> bool:
+        """Return whether the back ends are asked about the address."""
+        text = address.to_unquoted()
+        return (
+            bool(address.local_part)
+            and ascii_domain(address.domain) in self._domains
+            and len(text) <= limits.ALIAS_TARGET_MAX_BYTES
+            and not has_control_characters(text)
+        )
 
-        Raises BackendUnavailableError. A later back end is not asked in that case, because it might
-        assign the address to another user, and a delivery cannot be undone.
-        """
-        if not address.local_part or ascii_domain(address.domain) not in self._domains:
-            return None
-        key = address.to_unquoted()
-        if len(key) > limits.ALIAS_TARGET_MAX_BYTES or has_control_characters(key):
-            return None
-        key = fold(key)
-        if (name := self._known.get(key)) or key in self._unknown:
-            return name
-        for calls in self._chain:
-            async with calls.acquire_slot():
-                name = await calls.run(calls.backend.find_recipient(key), _get_outcome)
-            if name:
-                self._known[key] = name
-                return name
+    async def look_up(self, address: MailAddress, *, cached: bool = True) -> Sequence[BackendUser]:
+        """Return the users who have the address, according to the first back end that knows it."""
+        if not self.is_served(address):
+            return ()
+        key = fold(address.to_unquoted())
+        if cached and ((users := self._known.get(key, ())) or key in self._unknown):
+            return users
+        for backend in self.backends:
+            if users := await self.look_up_in(backend, key):
+                self._known[key] = users
+                return users
+        self._known.pop(key, None)
         self._unknown[key] = None
+        return ()
+
+    async def look_up_in(self, backend: Authenticator, address: str) -> Sequence[BackendUser]:
+        """Return the users to whom one back end assigns an address in canonical form."""
+        if not backend.knows_recipients:
+            return ()
+        names = await self._call(backend, partial(backend.find_recipients, address))
+        return [BackendUser(each, backend) for each in names]
+
+    async def find_login_name(self, login_name: str) -> BackendUser | None:
+        """Return the user who logs in with this name, or None if no back end reports one."""
+        if len(login_name) > limits.ACCOUNT_ID_MAX_BYTES:
+            return None
+        for backend in self.backends:
+            if backend.knows_login_names and (
+                name := await self._call(backend, partial(backend.find_login_name, login_name))
+            ):
+                return BackendUser(name, backend)
         return None
 
+    async def list_addresses(self, user: BackendUser) -> Sequence[MailAddress] | None:
+        """Return a user's addresses in the served domains, or None if the user is not reported."""
+        if not user.backend.knows_login_names:
+            return None
+        texts = await self._call(user.backend, partial(user.backend.list_addresses, user.name))
+        if texts is None:
+            return None
+        addresses = (MailAddress.parse(fold(each)) for each in texts)
+        return [each for each in addresses if self.is_served(each)]
 
-def _get_outcome(name: str | None) -> str:
-    return "accepted" if name else "unknown_user"
+    async def _call(self, backend: Authenticator, call: Callable[[], Awaitable[T]]) -> T:
+        calls = self._calls[backend]
+        async with calls.acquire_slot():
+            return await calls.run(call(), lambda found: "accepted" if found else "unknown_user")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry
 
@@ -132,14 +132,17 @@ class LoginGateway:
 
 @asynccontextmanager
 async def run_login_gateway(
-    store: AsyncClient, logins: LoginOptions
+    store: AsyncClient,
+    logins: LoginOptions,
+    domains: Sequence[str] = ("example.org",),
+    **changes: Any,
 ) -> AsyncIterator[LoginGateway]:
-    """Run a gateway for example.org with all listeners that use login back ends."""
+    """Run a gateway with all listeners that use login back ends."""
     running = LoginGateway()
     listeners = ("imap", "managesieve", "postfix_sasl", "lmtp", "postfix_maps", "postfix_policy")
     options = GatewayOptions(
         "mail.example.org",
-        ["example.org"],
+        domains,
         plain_login=True,
         managesieve_plain_login=True,
         registry=running.registry,
@@ -147,6 +150,7 @@ async def run_login_gateway(
         logins=logins,
         pop3=Pop3Options("127.0.0.1:0", plain_login=True),
         **dict.fromkeys(listeners, "127.0.0.1:0"),
+        **changes,
     )
     gateway = Gateway(store, options)
     try:

@@ -29,8 +29,16 @@ include /etc/ldap/schema/cosine.schema
 include /etc/ldap/schema/inetorgperson.schema
 modulepath /usr/lib/ldap
 moduleload back_mdb
+objectclass ( 1.1.2.1 NAME 'contact' AUXILIARY )
 allow bind_anon_dn
 {tls}
+# A bind as this entry fails with unwillingToPerform, like that of a disabled user in FreeIPA.
+database mdb
+suffix uid=disabled,ou=people,dc=example,dc=org
+subordinate
+directory {directory}/disabled
+dbnosync
+restrict bind
 database mdb
 suffix dc=example,dc=org
 directory {directory}
@@ -38,7 +46,16 @@ dbnosync
 access to attrs=userPassword by * auth
 access to * by users read by * auth
 """
+# These are the special characters of RFC 4514, in each position that has its own rules.
+UNUSUAL_NAMES = (
+    *("cn=Desk #2", r"cn=\#1", "cn=a=b", r"cn=R\+D", r"cn=\"q\"", r"cn=a\;b", r"cn=\<a\>"),
+    *(r"cn=a\\b", r"cn=end\\", r"cn=a\\2Cb", r"cn=\ padded\ ", "cn=a/b*(c)%", "cn=Ω+sn=x"),
+)
 PEOPLE = {
+    **{name: f"uid: dn{n}\nmail: dn{n}@example.org" for n, name in enumerate(UNUSUAL_NAMES)},
+    "cn=Partner": "objectClass: contact\nmail: partner@example.org",
+    "cn=Carol in the address book": "objectClass: contact\nmail: carol@example.org",
+    "uid=disabled": "uid: disabled\nmail: off@example.org",
     "uid=alice": "uid: alice\nmail: Alice@Example.org",
     r"cn=Müller\, Bob": "uid: bob\nmail: bob@example.org\nemployeeNumber: 007",
     "uid=carol": "uid: carol\nmail: carol@example.org",
@@ -69,6 +86,7 @@ class Slapd:
         )
         configuration = directory / "slapd.conf"
         configuration.write_text(CONFIGURATION.format(directory=directory, tls=keys if tls else ""))
+        (directory / "disabled").mkdir()
         (directory / "password").write_text("service\n")
         entries = self._format_entries().encode()
         subprocess.run([SLAPD, "-T", "add", "-q", "-f", configuration], input=entries, check=True)
@@ -128,7 +146,7 @@ class Slapd:
             f"dn: ou=branch,{BASE_DN}\n{referral_classes}\nref: {referral}",
         ]
         entries += [
-            f"dn: {name},{BASE_DN}\nobjectClass: inetOrgPerson\ncn: x\nsn: x\n{attributes}\n"
+            f"dn: {name},{BASE_DN}\nobjectClass: inetOrgPerson\n{attributes}\ncn: x\nsn: x\n"
             f"userPassword: {PASSWORD}"
             for name, attributes in PEOPLE.items()
         ]

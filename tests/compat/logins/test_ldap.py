@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.compat.logins.directory_server import BASE_DN, PASSWORD, Slapd, run_slapd
+from tests.compat.logins.directory_server import BASE_DN, PASSWORD, UNUSUAL_NAMES, Slapd, run_slapd
 
 from login_settings import build_backend
 from mailraft.cluster.ops.certs import authority
@@ -66,17 +66,55 @@ async def test_search_and_bind(slapd: Slapd, url: str) -> None:
 
 
 async def test_an_entry_must_identify_one_user(slapd: Slapd) -> None:
-    """Several entries or several names are a temporary failure, whatever the password is."""
+    """Several entries or several names fail a login temporarily, whatever the password is."""
     async with connect(slapd) as backend:
         for name, reason in [
             ("pair@example.org", "more than one entry"),
             ("trio@example.org", "more than one entry"),
             ("first@example.org", "2 readable values"),
         ]:
-            for call in (log_in(backend, name), backend.find_recipient(name)):
-                with pytest.raises(BackendUnavailableError, match=reason):
-                    await call
+            with pytest.raises(BackendUnavailableError, match=reason):
+                await log_in(backend, name)
+        with pytest.raises(BackendUnavailableError, match="2 readable values"):
+            await backend.find_recipients("first@example.org")
         assert await log_in(backend, "alice") == ALICE
+
+
+async def test_entries_can_share_an_address(slapd: Slapd) -> None:
+    """A recipient lookup names the user of each entry that has the address."""
+    async with connect(slapd, name_attribute="uid") as backend:
+        assert await backend.find_recipients("trio@example.org") == ["trio0", "trio1", "trio2"]
+
+
+async def test_users_are_found_without_a_password(slapd: Slapd) -> None:
+    """A login name leads to a user and the user's addresses, but never by its local part alone."""
+    async with connect(slapd, name_attribute="uid") as backend:
+        assert await backend.find_login_name("Second@example.org") == "twice"
+        assert await backend.list_addresses("twice") == ["first@example.org", "second@example.org"]
+        assert await backend.find_login_name("tw*") is await backend.list_addresses("tw*") is None
+    async with connect(slapd, user_filter="(uid=%n)") as backend:
+        assert await backend.find_login_name("alice") == ALICE.name
+        assert await backend.find_login_name("alice@example.com") is None
+
+
+async def test_a_dn_can_have_any_character(slapd: Slapd) -> None:
+    """The bind uses the DN as the server has returned it, whichever characters it has."""
+    async with connect(slapd, start_tls=False) as backend:
+        for number, name in enumerate(UNUSUAL_NAMES):
+            assert await log_in(backend, f"dn{number}") == Accepted(f"dn{number}@example.org"), name
+
+
+async def test_a_contact_is_not_a_user(slapd: Slapd) -> None:
+    """A contact of Active Directory is no recipient, and does not make a user ambiguous."""
+    async with connect(slapd) as backend:
+        assert not await backend.find_recipients("partner@example.org")
+        assert await log_in(backend, "carol@example.org") == Accepted("carol@example.org")
+
+
+async def test_a_disabled_user_is_not_an_outage(slapd: Slapd) -> None:
+    """The result code 53 of FreeIPA and 389 Directory Server rejects the login."""
+    async with connect(slapd) as backend:
+        assert await log_in(backend, "off@example.org") is Refusal.REJECTED
 
 
 async def test_another_attribute_names_the_account(slapd: Slapd) -> None:
@@ -166,6 +204,7 @@ async def test_the_pool_is_bounded(slapd: Slapd) -> None:
         assert len(workers) == 2
         for each in workers:
             each.kill()
-        while list_workers():  # noqa: ASYNC110
+        # A process loses its command line before it has exited.
+        while any(each.status() != "zombie" for each in workers):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         assert await log_in(backend, "alice") == ALICE

@@ -36,8 +36,9 @@ async def test_logins_over_every_protocol(store, hook, monkeypatch):
     """Only the right password is accepted, and an outage is temporary and is not throttled."""
     async with run_login_gateway(store, LoginOptions([hook.create_backend(), "store"])) as gateway:
         for protocol in PROTOCOLS:
+            hook.requests.clear()
             assert await gateway.log_in(protocol, "carol", HOOK_PASSWORD) == "ok"
-            assert hook.requests[-1] == {
+            assert hook.requests[0] == {
                 "operation": "authenticate",
                 "user": "carol",
                 "password": HOOK_PASSWORD,
