@@ -9,7 +9,6 @@ from urllib.parse import quote
 
 import idna
 
-RECIPIENT_DELIMITER: Final = "+"
 DOMAIN_MAX_LENGTH: Final = 255
 
 _ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~\x80-\U0010ffff-]+"
@@ -57,15 +56,6 @@ class MailAddress(NamedTuple):
             local_part = '"' + re.sub(r'["\\]', r"\\\g<0>", local_part) + '"'
         return MailAddress(local_part, self.domain).to_unquoted()
 
-    def with_extension(self, extension: str) -> MailAddress:
-        """Return the address with `+extension` appended to its local part.
-
-        Postfix's propagate_unmatched_extensions does the same. An empty extension changes nothing.
-        """
-        if not extension:
-            return self
-        return MailAddress(self.local_part + RECIPIENT_DELIMITER + extension, self.domain)
-
 
 def has_control_characters(text: str) -> bool:
     """Return whether the text has control characters, or bytes that were not valid UTF-8."""
@@ -105,8 +95,3 @@ def sasl_username(account_id: str) -> str:
     quoting, so these characters are percent-encoded.
     """
     return _LIST_SEPARATOR.sub(lambda match: quote(match[0], safe=""), account_id)
-
-
-def fold_local_part(name: str) -> str:
-    """Return the local part of an address or account name, case-folded and without its `+tag`."""
-    return MailAddress.parse(fold(name)).local_part.partition(RECIPIENT_DELIMITER)[0]

@@ -64,7 +64,7 @@ class GatewayMetrics:
         self.sieve_actions = create_counter(
             "sieve_actions",
             "Executed Sieve actions: keep, fileinto, discard, redirect, reject, ereject, vacation "
-            "or vacation_suppressed.",
+            "or notify. The suffix _suppressed marks mail that a rule has kept from being sent.",
             "action",
         )
         self.sieve_errors = create_counter(

@@ -348,7 +348,7 @@ async def test_below_the_feature_level(tmp_path: Path, rspamd: MockRspamd) -> No
         (307, "", ServiceDownError),
         (500, "[]", TemporaryError),
     ],
-    ids=lambda each: str(each)[:16],
+    ids=lambda each: str(each)[:26],
 )
 async def test_responses(rspamd: MockRspamd, status: int, body: str, expected: object) -> None:
     """A wrong path or password, or another server's response, never counts as a posted lesson."""
