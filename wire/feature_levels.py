@@ -60,6 +60,8 @@ COLD_STORAGE = 4
 IGNORE_QUOTA = 5
 # The append that fills an account can exceed its quota by a given amount.
 QUOTA_GRACE = 5
+# The name of a deleted mailbox is kept during its undelete window.
+MAILBOX_TOMBSTONES = 5
 # One entry of the queue can hold a redirect to several addresses.
 SHARED_REDIRECTS = 5
 # An account can be frozen, and can exchange its name with an alias atomically.
@@ -147,6 +149,10 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateAccount.freeze_ms": RENAMES,
         "mailraft.internal.v1.DeleteAccount.alias_target": RENAMES,
         "mailraft.internal.v1.AccountRecord.frozen_until_ms": RENAMES,
+        "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
+        "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
+        "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,
+        "mailraft.internal.v1.UndeleteMessages.ignore_quota": IGNORE_QUOTA,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.

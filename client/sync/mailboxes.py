@@ -84,6 +84,25 @@ class MailboxCalls(ClientBase):
             if not page_token:
                 return mailboxes
 
+    def list_deleted_mailboxes(
+        self, account_id: str, **args: Unpack[ReadArgs]
+    ) -> list[mailbox_pb2.DeletedMailbox]:
+        """Return the mailboxes that were deleted within their undelete window, ordered by id.
+
+        Deletions are recorded from feature level 5.
+        """
+        mailboxes: list[mailbox_pb2.DeletedMailbox] = []
+        page_token = ""
+        while True:
+            request = mailbox_pb2.ListDeletedMailboxesRequest(
+                account_id=account_id, page_size=calls.MAILBOXES_PAGE, page_token=page_token
+            )
+            response: mailbox_pb2.ListDeletedMailboxesResponse = self._read(request, args)
+            mailboxes += response.mailboxes
+            page_token = response.next_page_token
+            if not page_token:
+                return mailboxes
+
     def find_mailbox(
         self, account_id: str, path: str, **args: Unpack[ReadArgs]
     ) -> mailbox_pb2.Mailbox:

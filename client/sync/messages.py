@@ -443,6 +443,26 @@ class MessageCalls(BodyCalls, FlagCalls):
         response: message_service_pb2.ExpungeMessagesResponse = self._write_in_steps(request, args)
         return response
 
+    def list_expunged_messages(
+        self,
+        account_id: str,
+        selector: message_service_pb2.ExpungedSince | None = None,
+        *,
+        page_size: int = 0,
+        **args: Unpack[ReadArgs],
+    ) -> Generator[message_service_pb2.ExpungedMessage, None, None]:
+        """Yield the expunged messages that can be undeleted, most recently expunged first."""
+        page_token = ""
+        while True:
+            request = message_service_pb2.ListExpungedMessagesRequest(
+                account_id=account_id, expunged=selector, page_size=page_size, page_token=page_token
+            )
+            page: message_service_pb2.ListExpungedMessagesResponse = self._read(request, args)
+            yield from page.messages
+            page_token = page.next_page_token
+            if not page_token:
+                return
+
     def undelete_messages(
         self,
         account_id: str,
@@ -450,6 +470,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         *,
         to: Mailbox | None = None,
         validate_only: bool = False,
+        ignore_quota: bool = False,
         **args: Unpack[WriteArgs],
     ) -> message_service_pb2.UndeleteMessagesResponse:
         """Restore expunged messages with their original ids and new UIDs.
@@ -457,7 +478,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         Messages are selected by id, or as those expunged since a given time, newest first. One call
         restores at most 1,000 messages and sets `more` in the response if others remain. `to`
         defaults to the original mailboxes. With `validate_only`, the call only reports which
-        messages could be restored.
+        messages could be restored. `ignore_quota` takes effect from feature level 5.
 
         Raises MailboxNotFoundError or OverQuotaError.
         """
@@ -465,6 +486,7 @@ class MessageCalls(BodyCalls, FlagCalls):
             account_id=account_id,
             target=None if to is None else calls.to_mailbox_target(to),
             validate_only=validate_only,
+            ignore_quota=ignore_quota,
         )
         if isinstance(messages, message_service_pb2.ExpungedSince):
             request.expunged.CopyFrom(messages)

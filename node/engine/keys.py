@@ -126,6 +126,7 @@ _ACCOUNT, _MAILBOX, _NAME, _ROLE, _MESSAGE, _UID, _CHANGE, _ACCESS, _RECEIVED, _
 _UPLOAD, _PASSWORD = 19, 20
 _DOCUMENT_SUMMARY, _DOCUMENT, _DOCUMENT_EXPIRY, _DOCUMENT_CONTENT = range(21, 25)
 _LAST_LOGIN = 25
+_MAILBOX_TOMBSTONE = 26
 _TOMBSTONE = 255  # Sorts after every other row of its account.
 _TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
 # These formats encode a row family followed by the fields of its keys.
@@ -285,6 +286,11 @@ def keyword(prefix: bytes, mailbox: int, name: bytes = b"") -> bytes:
 def deleted_mailbox_record(prefix: bytes, mailbox: int = 0) -> bytes:
     """Return the key that holds a deleted mailbox's record until all its messages are removed."""
     return prefix + _FAMILY_U32.pack(_DELETED_MAILBOX, mailbox)
+
+
+def mailbox_tombstone(prefix: bytes, mailbox: int = 0) -> bytes:
+    """Return the key that describes a deleted mailbox until its undelete window ends."""
+    return prefix + _FAMILY_U32.pack(_MAILBOX_TOMBSTONE, mailbox)
 
 
 def expunged_record(prefix: bytes, message: int = 0) -> bytes:

@@ -15,7 +15,7 @@ from mailraft.node.services.accounts.accounts import AccountHandler
 from mailraft.node.services.base import BoundService, NodeBackend, bind_service, create_grpc_handler
 from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
-from mailraft.node.services.reading import blobs, flags, messages
+from mailraft.node.services.reading import blobs, flags, messages, recoverable
 from mailraft.node.services.reading import documents as document_reads
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import SearchHandler
@@ -49,7 +49,7 @@ def create_services(
     steps = ReadScheduler()
     services = [
         bind_service("AccountService", AccountHandler()),
-        bind_service("MailboxService", mailboxes),
+        bind_service("MailboxService", mailboxes, recoverable),
         bind_service(
             "MessageService",
             append,
@@ -60,6 +60,7 @@ def create_services(
             keywords,
             messages,
             moves,
+            recoverable,
             waiting,
             messages.ListingHandler(steps, pages or PageCache()),
             SearchHandler(steps, index),

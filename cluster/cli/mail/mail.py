@@ -1,4 +1,4 @@
-"""The `mailraft mail` commands that deliver, list, fetch and undelete messages."""
+"""The `mailraft mail` commands that deliver, list and fetch messages."""
 
 from __future__ import annotations
 
@@ -11,17 +11,24 @@ import typer
 
 from mailraft.accounts.dry_run import check_new_account, check_quota
 from mailraft.client import MessageOrder, MessageView, Recipient, RecipientReceipt
-from mailraft.cluster.cli.mail import change, exporting, importing, message_format, searching, watch
+from mailraft.cluster.cli.mail import (
+    change,
+    exporting,
+    importing,
+    message_format,
+    searching,
+    undelete,
+    watch,
+)
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
 from mailraft.cluster.cli.mail.query import MessageQuery
 from mailraft.cluster.cli.mail.selection import select_messages
 from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_warnings
-from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.v1 import message_pb2, message_service_pb2
-from mailraft.wire import errors, tokens
+from mailraft.v1 import message_pb2
+from mailraft.wire import errors
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 app = typer.Typer(
@@ -193,50 +200,7 @@ async def fetch(
     typer.get_binary_stream("stdout").flush()
 
 
-@app.command()
-@client_command
-async def undelete(
-    session: CommandSession,
-    account: AccountArgument,
-    since: Annotated[
-        int,
-        typer.Option(
-            "--since",
-            parser=parse_time_ms,
-            metavar="TIME",
-            help="Restore messages expunged at or after this time, for example "
-            "2026-11-24T12:00:00Z, or 2h for 2 hours ago.",
-        ),
-    ],
-    mailbox: Annotated[
-        str,
-        typer.Option(
-            "--mailbox",
-            help="Restore only messages from this mailbox (path, or ID if it was deleted).",
-        ),
-    ] = "",
-    dry_run: DryRunOption = False,
-) -> None:
-    """Restore expunged messages to their mailboxes.
-
-    The messages keep their IDs and get new UIDs. Messages from a deleted mailbox go to the INBOX.
-    Once the undelete window (seven days by default) has passed, messages can be restored only from
-    a backup. Exits with status 4 if no message was found.
-
-    Example: mailraft mail undelete alice --since 2026-11-24T12:00:00Z
-    """
-    ids: list[str] = []
-    mailbox_id = await _resolve_mailbox_id(session, account, mailbox) if mailbox else ""
-    selector = message_service_pb2.ExpungedSince(mailbox_id=mailbox_id, from_ms=since)
-    while True:
-        reply = await session.client.undelete_messages(account, selector, validate_only=dry_run)
-        ids += [each.id for each in reply.messages]
-        if dry_run or not reply.more or not reply.messages:
-            break
-    document = {"account": account, "messages": ids, "more": reply.more, "dry_run": dry_run}
-    count = f"{len(ids)} or more" if reply.more else str(len(ids))
-    session.print_result(f"undeleted {account} messages={count}", document, dry=dry_run)
-    raise typer.Exit(ExitCode.OK if ids else ExitCode.NOT_FOUND)
+app.command()(undelete.undelete)
 
 
 async def _build_recipient(session: CommandSession, account: str, mailbox: str) -> Recipient:
@@ -249,16 +213,6 @@ async def _build_recipient(session: CommandSession, account: str, mailbox: str) 
     with contextlib.suppress(errors.AccountNotFoundError):
         return Recipient(account, [(await session.client.find_mailbox(account, mailbox)).id])
     return Recipient(account)
-
-
-async def _resolve_mailbox_id(session: CommandSession, account: str, mailbox: str) -> str:
-    """Resolve a mailbox path or ID to an ID. The ID of a deleted mailbox is accepted too."""
-    try:
-        return (await session.client.find_mailbox(account, mailbox)).id
-    except errors.MailboxNotFoundError:
-        with contextlib.suppress(ValueError):
-            return tokens.format_mailbox_id(tokens.parse_mailbox_id(mailbox))
-        raise
 
 
 def read_message_file(file: Path) -> bytes:

@@ -175,7 +175,7 @@ async def delete(
     """Delete a mailbox.
 
     Its messages are expunged unless they are also in another mailbox. During the undelete window,
-    `mail undelete` can restore them to the INBOX.
+    `mail undelete` can restore the mailbox with them.
 
     Example: mailraft mailbox delete alice Archive/2019
     """

@@ -12,6 +12,7 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.accounts import mailbox_tombstones
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
 from mailraft.node.mailstore.errors import (
     MailstoreError,
@@ -204,6 +205,8 @@ def delete(context: CommandContext, command: command_pb2.DeleteMailbox) -> comma
         raise MailstoreError(
             error_pb2.ERROR_REASON_MAILBOX_NOT_EMPTY, "the mailbox still contains messages"
         )
+    if command.keep_tombstone:
+        mailbox_tombstones.store(account, mailbox)
     prefix = account.prefix
     _drop_name(account, mailbox)
     if mailbox.role != _NO_ROLE:

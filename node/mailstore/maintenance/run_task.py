@@ -12,7 +12,7 @@ from collections.abc import Callable
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts import account_delete, mailbox_change
+from mailraft.node.mailstore.accounts import account_delete, mailbox_change, mailbox_tombstones
 from mailraft.node.mailstore.accounts.account_change import AccountChange, account_key_prefix
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import bad_field_error
@@ -103,6 +103,7 @@ _STEP_HANDLERS: dict[int, _StepHandler] = {
     task_queue.APPLY_RETENTION: lambda account, task: retention.apply(
         account, task.number, task.due_ms
     ),
+    task_queue.PURGE_MAILBOX: mailbox_tombstones.purge,
     task_queue.TRIM_CHANGES: _trim_changes,
     task_queue.EXPIRE_UPLOADS: lambda account, task: uploads.expire(
         account.txn, account.prefix, task.due_ms, account.context.now_ms

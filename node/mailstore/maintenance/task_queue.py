@@ -29,6 +29,7 @@ APPLY_RETENTION: TaskKind = command_pb2.CHORE_KIND_APPLY_RETENTION
 TRIM_CHANGES: TaskKind = command_pb2.CHORE_KIND_TRIM_CHANGES
 EXPIRE_UPLOADS: TaskKind = command_pb2.CHORE_KIND_EXPIRE_UPLOADS
 PURGE_DOCUMENTS: TaskKind = command_pb2.CHORE_KIND_PURGE_DOCUMENTS
+PURGE_MAILBOX: TaskKind = command_pb2.CHORE_KIND_PURGE_MAILBOX
 
 NOW = 0  # A scheduled time that sorts before all others.
 

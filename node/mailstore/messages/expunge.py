@@ -87,7 +87,7 @@ def destroy(account: AccountChange, snapshot: record_pb2.MessageRecord) -> None:
     txn.delete(keys.thread_member(prefix, snapshot.thread, snapshot.message))
     account.record_destroyed(_MESSAGE, snapshot.message, thread=snapshot.thread)
     window_ms = max(
-        _resolve_undelete_window_ms(account, membership.mailbox)
+        resolve_undelete_window_ms(account, membership.mailbox)
         for membership in snapshot.memberships
     )
     if not window_ms or 0 < record.quota_bytes < record.kept_bytes + snapshot.size_bytes:
@@ -96,7 +96,8 @@ def destroy(account: AccountChange, snapshot: record_pb2.MessageRecord) -> None:
         _store_expunged(account, snapshot, window_ms)
 
 
-def _resolve_undelete_window_ms(account: AccountChange, number: int) -> int:
+def resolve_undelete_window_ms(account: AccountChange, number: int) -> int:
+    """Return the undelete window of a mailbox, which defaults to that of its account."""
     for key in (keys.mailbox_record, keys.deleted_mailbox_record):
         mailbox = account.txn.read(key(account.prefix, number), record_pb2.MailboxRecord)
         if mailbox is not None and mailbox.retention.HasField("undelete_window_ms"):

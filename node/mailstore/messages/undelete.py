@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
@@ -22,12 +22,14 @@ from mailraft.v1 import common_pb2
 _SCANNED_ROWS_MAX = (
     2_000  # The maximum number of expunged rows, expired or not, that one command scans.
 )
+POSITION_BYTES = 16  # A position in the index of expunged rows is a MODSEQ and a message number.
 
 
 def undelete(context: CommandContext, command: command_pb2.UndeleteMessages) -> command_pb2.Reply:
     """Restore the requested expunged messages that are still recoverable.
 
-    The messages keep their ids. If they do not all fit in the quota, none is restored.
+    The messages keep their ids. If they do not all fit in the quota, none is restored, unless the
+    command ignores the quota.
     """
     account = open_account(context, command)
     target = [account.edit_target_mailbox(command.target)] if command.HasField("target") else []
@@ -36,7 +38,10 @@ def undelete(context: CommandContext, command: command_pb2.UndeleteMessages) -> 
         message = record_pb2.MessageRecord()
         message.CopyFrom(row.message)
         del message.memberships[:]
-        messages.insert(account, message, target or _find_original_mailboxes(account, row))
+        mailboxes = target or _find_original_mailboxes(account, row)
+        messages.insert(
+            account, message, mailboxes, quota_factor=None if command.ignore_quota else 1
+        )
         expunge.delete_expunged_rows(account, row)
         outcome.messages.add().CopyFrom(strip_for_reply(message))
     state = account.close()
@@ -74,6 +79,21 @@ def list_expunged_since(
         txn, account_key_prefix(account_id), now_ms, selector, recoverable, end
     )
     return [row.message.message for row in recoverable], end
+
+
+def scan_expunged(
+    view: View, prefix: bytes, mailbox: int, before: bytes = b""
+) -> Iterator[tuple[bytes, record_pb2.ExpungedRecord]]:
+    """Yield the positions and rows of a mailbox's expunged messages, expired or not, newest first.
+
+    Mailbox 0 stands for all mailboxes. The scan starts below the position `before`, if given.
+    """
+    index_prefix = keys.expunged_modseq_index(prefix, mailbox)[:-POSITION_BYTES]
+    end = index_prefix + before if before else keys.prefix_end(index_prefix)
+    for key, _ in view.scan(index_prefix, end, reverse=True):
+        stored = view.get(keys.expunged_record(prefix, keys.parse_message_number(key)))
+        assert stored is not None, "an index row refers to a missing expunged message"
+        yield key[-POSITION_BYTES:], record_pb2.ExpungedRecord.FromString(stored)
 
 
 def find(

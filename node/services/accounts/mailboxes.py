@@ -13,7 +13,7 @@ from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2, message_service_pb2
 from mailraft.v1 import mailbox_pb2 as pb
-from mailraft.wire import errors, limits, tokens
+from mailraft.wire import errors, feature_levels, limits, tokens
 
 _INBOX = "INBOX"
 _UPDATABLE_FIELDS = (
@@ -97,13 +97,16 @@ async def DeleteMailbox(
     request: pb.DeleteMailboxRequest, call: HandlerCall
 ) -> pb.DeleteMailboxResponse:
     mutations.validate_request(request)
-    action = command_pb2.DeleteMailbox(
+    requested = command_pb2.DeleteMailbox(
         account_id=request.account_id,
         mailbox=validate.parse_mailbox_id(request.mailbox_id),
         force=request.force,
     )
+    action = command_pb2.DeleteMailbox()
+    action.CopyFrom(requested)
+    action.keep_tombstone = call.node.cluster.feature_level >= feature_levels.MAILBOX_TOMBSTONES
     result = await mutations.commit_action(
-        request, call, "delete_mailbox", action, if_object=request.etag
+        request, call, "delete_mailbox", action, requested_action=requested, if_object=request.etag
     )
     return pb.DeleteMailboxResponse(state=result.state, served=result.served)
 

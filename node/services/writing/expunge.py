@@ -14,7 +14,7 @@ from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import mutations, selection
 from mailraft.v1 import common_pb2
 from mailraft.v1 import message_service_pb2 as pb
-from mailraft.wire import tokens
+from mailraft.wire import feature_levels, tokens
 
 
 async def ExpungeMessages(
@@ -69,7 +69,10 @@ async def UndeleteMessages(
         outcome = undelete.preview(replica.view, request.account_id, now_ms, action)
         state, served = snapshot.state, snapshot.served
     else:
-        action = await _resolve_time_selector(replica, requested, call)
+        action = command_pb2.UndeleteMessages()
+        action.CopyFrom(await _resolve_time_selector(replica, requested, call))
+        if call.node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
+            action.ignore_quota = request.ignore_quota
         result = await mutations.commit_action(
             request, call, "undelete_messages", action, requested_action=requested
         )

@@ -547,3 +547,103 @@ class DeleteMailboxResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteMailboxResponse: _TypeAlias = DeleteMailboxResponse  # noqa: Y015
+
+@_typing.final
+class ListDeletedMailboxesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    page_size: _builtins.int
+    page_token: _builtins.str
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListDeletedMailboxesRequest: _TypeAlias = ListDeletedMailboxesRequest  # noqa: Y015
+
+@_typing.final
+class ListDeletedMailboxesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    MAILBOXES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    next_page_token: _builtins.str
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def mailboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedMailbox]:
+        """A page can be empty although it is not the last."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        mailboxes: _abc.Iterable[Global___DeletedMailbox] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mailboxes", b"mailboxes", "next_page_token", b"next_page_token", "served", b"served", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListDeletedMailboxesResponse: _TypeAlias = ListDeletedMailboxesResponse  # noqa: Y015
+
+@_typing.final
+class DeletedMailbox(_message.Message):
+    """A mailbox that was deleted within its undelete window."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAILBOX_FIELD_NUMBER: _builtins.int
+    PARENT_PATH_FIELD_NUMBER: _builtins.int
+    DELETED_TIME_MS_FIELD_NUMBER: _builtins.int
+    DELETED_MODSEQ_FIELD_NUMBER: _builtins.int
+    deleted_time_ms: _builtins.int
+    deleted_modseq: _builtins.int
+    """The MODSEQ of the deletion. The messages that the deletion expunged have at least this
+    expunged_modseq.
+    """
+    @_builtins.property
+    def mailbox(self) -> Global___Mailbox:
+        """The mailbox as it was before the deletion, without keywords_in_use."""
+
+    @_builtins.property
+    def parent_path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names that its ancestors had, starting at the top level."""
+
+    def __init__(
+        self,
+        *,
+        mailbox: Global___Mailbox | None = ...,
+        parent_path: _abc.Iterable[_builtins.str] | None = ...,
+        deleted_time_ms: _builtins.int = ...,
+        deleted_modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mailbox", b"mailbox"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_modseq", b"deleted_modseq", "deleted_time_ms", b"deleted_time_ms", "mailbox", b"mailbox", "parent_path", b"parent_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletedMailbox: _TypeAlias = DeletedMailbox  # noqa: Y015

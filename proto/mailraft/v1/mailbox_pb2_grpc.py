@@ -49,6 +49,11 @@ class MailboxServiceStub:
                 request_serializer=mailraft_dot_v1_dot_mailbox__pb2.ListMailboxesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_mailbox__pb2.ListMailboxesResponse.FromString,
                 _registered_method=True)
+        self.ListDeletedMailboxes = channel.unary_unary(
+                '/mailraft.v1.MailboxService/ListDeletedMailboxes',
+                request_serializer=mailraft_dot_v1_dot_mailbox__pb2.ListDeletedMailboxesRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_mailbox__pb2.ListDeletedMailboxesResponse.FromString,
+                _registered_method=True)
         self.UpdateMailbox = channel.unary_unary(
                 '/mailraft.v1.MailboxService/UpdateMailbox',
                 request_serializer=mailraft_dot_v1_dot_mailbox__pb2.UpdateMailboxRequest.SerializeToString,
@@ -83,6 +88,15 @@ class MailboxServiceServicer:
     def ListMailboxes(self, request, context):
         """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
         BAD_PAGE_TOKEN.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListDeletedMailboxes(self, request, context):
+        """Lists the mailboxes that were deleted at feature level 5 or higher and whose undelete window
+        has not ended, in the order of their creation. To restore one, create a mailbox and undelete
+        the messages that ListExpungedMessages returns for its ID into it. Errors: BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -124,6 +138,11 @@ def add_MailboxServiceServicer_to_server(servicer, server):
                     servicer.ListMailboxes,
                     request_deserializer=mailraft_dot_v1_dot_mailbox__pb2.ListMailboxesRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_mailbox__pb2.ListMailboxesResponse.SerializeToString,
+            ),
+            'ListDeletedMailboxes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListDeletedMailboxes,
+                    request_deserializer=mailraft_dot_v1_dot_mailbox__pb2.ListDeletedMailboxesRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_mailbox__pb2.ListDeletedMailboxesResponse.SerializeToString,
             ),
             'UpdateMailbox': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateMailbox,
@@ -217,6 +236,33 @@ class MailboxService:
             '/mailraft.v1.MailboxService/ListMailboxes',
             mailraft_dot_v1_dot_mailbox__pb2.ListMailboxesRequest.SerializeToString,
             mailraft_dot_v1_dot_mailbox__pb2.ListMailboxesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListDeletedMailboxes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.MailboxService/ListDeletedMailboxes',
+            mailraft_dot_v1_dot_mailbox__pb2.ListDeletedMailboxesRequest.SerializeToString,
+            mailraft_dot_v1_dot_mailbox__pb2.ListDeletedMailboxesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,11 @@ class MailboxServiceStub:
     """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
     BAD_PAGE_TOKEN.
     """
+    ListDeletedMailboxes: _grpc.UnaryUnaryMultiCallable[_mailbox_pb2.ListDeletedMailboxesRequest, _mailbox_pb2.ListDeletedMailboxesResponse]
+    """Lists the mailboxes that were deleted at feature level 5 or higher and whose undelete window
+    has not ended, in the order of their creation. To restore one, create a mailbox and undelete
+    the messages that ListExpungedMessages returns for its ID into it. Errors: BAD_PAGE_TOKEN.
+    """
     UpdateMailbox: _grpc.UnaryUnaryMultiCallable[_mailbox_pb2.UpdateMailboxRequest, _mailbox_pb2.UpdateMailboxResponse]
     """Renames a mailbox, moves it atomically with its children to another parent, or changes its
     other properties. IDs, UIDs and UIDVALIDITY are preserved. Errors: MAILBOX_NOT_FOUND,
@@ -67,6 +72,11 @@ class MailboxServiceAsyncStub(MailboxServiceStub):
     ListMailboxes: _aio.UnaryUnaryMultiCallable[_mailbox_pb2.ListMailboxesRequest, _mailbox_pb2.ListMailboxesResponse]  # type: ignore[assignment]
     """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
     BAD_PAGE_TOKEN.
+    """
+    ListDeletedMailboxes: _aio.UnaryUnaryMultiCallable[_mailbox_pb2.ListDeletedMailboxesRequest, _mailbox_pb2.ListDeletedMailboxesResponse]  # type: ignore[assignment]
+    """Lists the mailboxes that were deleted at feature level 5 or higher and whose undelete window
+    has not ended, in the order of their creation. To restore one, create a mailbox and undelete
+    the messages that ListExpungedMessages returns for its ID into it. Errors: BAD_PAGE_TOKEN.
     """
     UpdateMailbox: _aio.UnaryUnaryMultiCallable[_mailbox_pb2.UpdateMailboxRequest, _mailbox_pb2.UpdateMailboxResponse]  # type: ignore[assignment]
     """Renames a mailbox, moves it atomically with its children to another parent, or changes its
@@ -108,6 +118,17 @@ class MailboxServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_mailbox_pb2.ListMailboxesResponse, _abc.Awaitable[_mailbox_pb2.ListMailboxesResponse]]:
         """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
         BAD_PAGE_TOKEN.
+        """
+
+    @_abc_1.abstractmethod
+    def ListDeletedMailboxes(
+        self,
+        request: _mailbox_pb2.ListDeletedMailboxesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_mailbox_pb2.ListDeletedMailboxesResponse, _abc.Awaitable[_mailbox_pb2.ListDeletedMailboxesResponse]]:
+        """Lists the mailboxes that were deleted at feature level 5 or higher and whose undelete window
+        has not ended, in the order of their creation. To restore one, create a mailbox and undelete
+        the messages that ListExpungedMessages returns for its ID into it. Errors: BAD_PAGE_TOKEN.
         """
 
     @_abc_1.abstractmethod

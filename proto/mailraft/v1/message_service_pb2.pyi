@@ -1201,12 +1201,15 @@ class UndeleteMessagesRequest(_message.Message):
     EXPUNGED_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     validate_only: _builtins.bool
     """Changes nothing, and returns the messages that could be restored, with their previous
     memberships.
     """
+    ignore_quota: _builtins.bool
+    """See AppendMessagesRequest.ignore_quota."""
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
@@ -1229,10 +1232,11 @@ class UndeleteMessagesRequest(_message.Message):
         expunged: Global___ExpungedSince | None = ...,
         target: _message_pb2.MailboxTarget | None = ...,
         validate_only: _builtins.bool = ...,
+        ignore_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expunged", b"expunged", "ids", b"ids", "selector", b"selector", "target", b"target", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "expunged", b"expunged", "ids", b"ids", "request_id", b"request_id", "selector", b"selector", "target", b"target", "validate_only", b"validate_only", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "expunged", b"expunged", "ids", b"ids", "ignore_quota", b"ignore_quota", "request_id", b"request_id", "selector", b"selector", "target", b"target", "validate_only", b"validate_only", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_selector: _TypeAlias = _typing.Literal["ids", "expunged"]  # noqa: Y015
     _WhichOneofArgType_selector: _TypeAlias = _typing.Literal["selector", b"selector"]  # noqa: Y015
@@ -1359,3 +1363,103 @@ class WaitCommittedResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WaitCommittedResponse: _TypeAlias = WaitCommittedResponse  # noqa: Y015
+
+@_typing.final
+class ListExpungedMessagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    EXPUNGED_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    page_size: _builtins.int
+    page_token: _builtins.str
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def expunged(self) -> Global___ExpungedSince:
+        """If absent, all expunged messages are listed."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        expunged: Global___ExpungedSince | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expunged", b"expunged", "read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "expunged", b"expunged", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListExpungedMessagesRequest: _TypeAlias = ListExpungedMessagesRequest  # noqa: Y015
+
+@_typing.final
+class ListExpungedMessagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    next_page_token: _builtins.str
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpungedMessage]:
+        """A page can be empty although it is not the last."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        messages: _abc.Iterable[Global___ExpungedMessage] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "next_page_token", b"next_page_token", "served", b"served", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListExpungedMessagesResponse: _TypeAlias = ListExpungedMessagesResponse  # noqa: Y015
+
+@_typing.final
+class ExpungedMessage(_message.Message):
+    """An expunged message that can be undeleted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    EXPUNGED_TIME_MS_FIELD_NUMBER: _builtins.int
+    EXPUNGED_MODSEQ_FIELD_NUMBER: _builtins.int
+    expunged_time_ms: _builtins.int
+    expunged_modseq: _builtins.int
+    """The MODSEQ of the change that expunged the message."""
+    @_builtins.property
+    def message(self) -> _message_pb2.Message:
+        """The message in the view ENVELOPE, with its previous memberships. A membership in a deleted
+        mailbox has only mailbox_id and uid.
+        """
+
+    def __init__(
+        self,
+        *,
+        message: _message_pb2.Message | None = ...,
+        expunged_time_ms: _builtins.int = ...,
+        expunged_modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expunged_modseq", b"expunged_modseq", "expunged_time_ms", b"expunged_time_ms", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpungedMessage: _TypeAlias = ExpungedMessage  # noqa: Y015

@@ -115,6 +115,11 @@ class MessageServiceStub:
                 request_serializer=mailraft_dot_v1_dot_message__service__pb2.ExpungeMessagesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_message__service__pb2.ExpungeMessagesResponse.FromString,
                 _registered_method=True)
+        self.ListExpungedMessages = channel.unary_unary(
+                '/mailraft.v1.MessageService/ListExpungedMessages',
+                request_serializer=mailraft_dot_v1_dot_message__service__pb2.ListExpungedMessagesRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListExpungedMessagesResponse.FromString,
+                _registered_method=True)
         self.UndeleteMessages = channel.unary_unary(
                 '/mailraft.v1.MessageService/UndeleteMessages',
                 request_serializer=mailraft_dot_v1_dot_message__service__pb2.UndeleteMessagesRequest.SerializeToString,
@@ -280,6 +285,15 @@ class MessageServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListExpungedMessages(self, request, context):
+        """Lists the expunged messages that can be undeleted, most recently expunged first. As with
+        UndeleteMessages, the call should be retried if it fails with DEADLINE_EXCEEDED after the
+        deletion of a very large mailbox. Errors: BAD_PAGE_TOKEN.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UndeleteMessages(self, request, context):
         """Restores expunged messages with their original IDs and new UIDs. This includes the messages of
         a mailbox that was just deleted; after a very large mailbox the call takes longer, and should
@@ -400,6 +414,11 @@ def add_MessageServiceServicer_to_server(servicer, server):
                     servicer.ExpungeMessages,
                     request_deserializer=mailraft_dot_v1_dot_message__service__pb2.ExpungeMessagesRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_message__service__pb2.ExpungeMessagesResponse.SerializeToString,
+            ),
+            'ListExpungedMessages': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListExpungedMessages,
+                    request_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListExpungedMessagesRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_message__service__pb2.ListExpungedMessagesResponse.SerializeToString,
             ),
             'UndeleteMessages': grpc.unary_unary_rpc_method_handler(
                     servicer.UndeleteMessages,
@@ -818,6 +837,33 @@ class MessageService:
             '/mailraft.v1.MessageService/ExpungeMessages',
             mailraft_dot_v1_dot_message__service__pb2.ExpungeMessagesRequest.SerializeToString,
             mailraft_dot_v1_dot_message__service__pb2.ExpungeMessagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListExpungedMessages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.MessageService/ListExpungedMessages',
+            mailraft_dot_v1_dot_message__service__pb2.ListExpungedMessagesRequest.SerializeToString,
+            mailraft_dot_v1_dot_message__service__pb2.ListExpungedMessagesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -108,6 +108,11 @@ class MessageServiceStub:
     no longer count toward the quota, and can be undeleted during the mailbox's undelete window.
     Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
+    ListExpungedMessages: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.ListExpungedMessagesRequest, _message_service_pb2.ListExpungedMessagesResponse]
+    """Lists the expunged messages that can be undeleted, most recently expunged first. As with
+    UndeleteMessages, the call should be retried if it fails with DEADLINE_EXCEEDED after the
+    deletion of a very large mailbox. Errors: BAD_PAGE_TOKEN.
+    """
     UndeleteMessages: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.UndeleteMessagesRequest, _message_service_pb2.UndeleteMessagesResponse]
     """Restores expunged messages with their original IDs and new UIDs. This includes the messages of
     a mailbox that was just deleted; after a very large mailbox the call takes longer, and should
@@ -208,6 +213,11 @@ class MessageServiceAsyncStub(MessageServiceStub):
     """Expunges messages (EXPUNGE and UID EXPUNGE, RFC 9051 section 6.4.9; destroy in Email/set). They
     no longer count toward the quota, and can be undeleted during the mailbox's undelete window.
     Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+    """
+    ListExpungedMessages: _aio.UnaryUnaryMultiCallable[_message_service_pb2.ListExpungedMessagesRequest, _message_service_pb2.ListExpungedMessagesResponse]  # type: ignore[assignment]
+    """Lists the expunged messages that can be undeleted, most recently expunged first. As with
+    UndeleteMessages, the call should be retried if it fails with DEADLINE_EXCEEDED after the
+    deletion of a very large mailbox. Errors: BAD_PAGE_TOKEN.
     """
     UndeleteMessages: _aio.UnaryUnaryMultiCallable[_message_service_pb2.UndeleteMessagesRequest, _message_service_pb2.UndeleteMessagesResponse]  # type: ignore[assignment]
     """Restores expunged messages with their original IDs and new UIDs. This includes the messages of
@@ -390,6 +400,17 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         """Expunges messages (EXPUNGE and UID EXPUNGE, RFC 9051 section 6.4.9; destroy in Email/set). They
         no longer count toward the quota, and can be undeleted during the mailbox's undelete window.
         Errors: MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+        """
+
+    @_abc_1.abstractmethod
+    def ListExpungedMessages(
+        self,
+        request: _message_service_pb2.ListExpungedMessagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_message_service_pb2.ListExpungedMessagesResponse, _abc.Awaitable[_message_service_pb2.ListExpungedMessagesResponse]]:
+        """Lists the expunged messages that can be undeleted, most recently expunged first. As with
+        UndeleteMessages, the call should be retried if it fails with DEADLINE_EXCEEDED after the
+        deletion of a very large mailbox. Errors: BAD_PAGE_TOKEN.
         """
 
     @_abc_1.abstractmethod

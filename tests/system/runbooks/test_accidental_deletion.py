@@ -74,7 +74,10 @@ async def test_runbook(site: RunbookSite) -> None:
             }
             async for step in site.rehearsal(names).run("accidental-deletion"):
                 if step.command.startswith("mailraft mail undelete") and "dry" not in step.command:
-                    assert await subjects(client, "alice") == {"INBOX": {*MESSAGES, *KEPT}}
+                    assert await subjects(client, "alice") == {
+                        "INBOX": {*MESSAGES},
+                        "Kept": {*KEPT},
+                    }
                 if step.command == "mailraft mail list alice-then":
                     await assert_restored(client, "alice-then")
             await assert_restored(client, "alice")

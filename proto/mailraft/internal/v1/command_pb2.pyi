@@ -66,6 +66,8 @@ class _ChoreKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChoreKind.V
     """Removes uploads that were not completed in time."""
     CHORE_KIND_PURGE_DOCUMENTS: _ChoreKind.ValueType  # 7
     """Removes documents that have expired."""
+    CHORE_KIND_PURGE_MAILBOX: _ChoreKind.ValueType  # 8
+    """Removes the tombstone of a deleted mailbox whose undelete window has ended."""
 
 class ChoreKind(_ChoreKind, metaclass=_ChoreKindEnumTypeWrapper): ...
 
@@ -83,6 +85,8 @@ CHORE_KIND_EXPIRE_UPLOADS: ChoreKind.ValueType  # 6
 """Removes uploads that were not completed in time."""
 CHORE_KIND_PURGE_DOCUMENTS: ChoreKind.ValueType  # 7
 """Removes documents that have expired."""
+CHORE_KIND_PURGE_MAILBOX: ChoreKind.ValueType  # 8
+"""Removes the tombstone of a deleted mailbox whose undelete window has ended."""
 Global___ChoreKind: _TypeAlias = ChoreKind  # noqa: Y015
 
 @_typing.final
@@ -594,9 +598,12 @@ class DeleteMailbox(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     IF_OBJECT_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    KEEP_TOMBSTONE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     mailbox: _builtins.int
     force: _builtins.bool
+    keep_tombstone: _builtins.bool
+    """Stores a MailboxTombstone."""
     @_builtins.property
     def if_object(self) -> Global___AccountState: ...
     @_builtins.property
@@ -609,10 +616,11 @@ class DeleteMailbox(_message.Message):
         force: _builtins.bool = ...,
         if_object: Global___AccountState | None = ...,
         if_in_state: Global___AccountState | None = ...,
+        keep_tombstone: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "if_object", b"if_object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object", "mailbox", b"mailbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "force", b"force", "if_in_state", b"if_in_state", "if_object", b"if_object", "keep_tombstone", b"keep_tombstone", "mailbox", b"mailbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1393,7 +1401,10 @@ class UndeleteMessages(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
+    ignore_quota: _builtins.bool
+    """Restores the messages even if they exceed the quota."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1414,10 +1425,11 @@ class UndeleteMessages(_message.Message):
         since: Global___ExpungedSince | None = ...,
         target: Global___Target | None = ...,
         if_in_state: Global___AccountState | None = ...,
+        ignore_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "since", b"since", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "if_in_state", b"if_in_state", "messages", b"messages", "since", b"since", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "messages", b"messages", "since", b"since", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -893,6 +893,49 @@ class ExpungedRecord(_message.Message):
 Global___ExpungedRecord: _TypeAlias = ExpungedRecord  # noqa: Y015
 
 @_typing.final
+class MailboxTombstone(_message.Message):
+    """A deleted mailbox, which is remembered until its undelete window ends."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    MAILBOX_FIELD_NUMBER: _builtins.int
+    PARENT_PATH_FIELD_NUMBER: _builtins.int
+    DELETED_MS_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    MODSEQ_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    deleted_ms: _builtins.int
+    expires_ms: _builtins.int
+    modseq: _builtins.int
+    """The MODSEQ of the deletion."""
+    @_builtins.property
+    def mailbox(self) -> Global___MailboxRecord:
+        """The mailbox as it was before the deletion."""
+
+    @_builtins.property
+    def parent_path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names that its ancestors had, starting at the top level."""
+
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        mailbox: Global___MailboxRecord | None = ...,
+        parent_path: _abc.Iterable[_builtins.str] | None = ...,
+        deleted_ms: _builtins.int = ...,
+        expires_ms: _builtins.int = ...,
+        modseq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mailbox", b"mailbox"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_ms", b"deleted_ms", "expires_ms", b"expires_ms", "format", b"format", "mailbox", b"mailbox", "modseq", b"modseq", "parent_path", b"parent_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MailboxTombstone: _TypeAlias = MailboxTombstone  # noqa: Y015
+
+@_typing.final
 class BodyPosition(_message.Message):
     """The location of a message body: the index of its log entry and its ordinal within that entry."""
 

@@ -367,6 +367,24 @@ def test_expunge(shell: Shell) -> None:
     assert shell.run_failing("mail", "expunge", account)
 
 
+def test_undelete_a_mailbox(shell: Shell) -> None:
+    """`mail undelete --mailbox` restores a deleted mailbox, and its dry run lists the subjects."""
+    account = shell.account
+    shell.run("mailbox", "create", account, "Work")
+    shell.run("mail", "move", account, "Work", "1:2")
+    shell.run("mailbox", "delete", account, "Work", "--yes")
+    undelete = ("mail", "undelete", account, "--mailbox", "Work")
+    rows = [line.split() for line in shell.line(*undelete, "--dry-run").splitlines()]
+    assert ["Work", "2", "yes"] in rows
+    assert [(row[0], row[-1]) for row in rows[-2:]] == [("Work", "1"), ("Work", "2")]
+    assert shell.json(*undelete)["mailboxes"] == [
+        {"mailbox": "Work", "messages": 2, "created": True}
+    ]
+    assert shell.search("in", "Work") == [1, 2]
+    shell.run(*undelete, status=ExitCode.NOT_FOUND)
+    assert "--since" in shell.run_failing("mail", "undelete", account)
+
+
 def test_deliver_to_a_mailbox(shell: Shell, tmp_path: Path) -> None:
     """`mail deliver --mailbox` delivers to the mailbox with that path."""
     account = shell.account

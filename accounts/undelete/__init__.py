@@ -1,0 +1,1 @@
+"""Restores expunged messages and deleted mailboxes during the undelete window."""
