@@ -12,7 +12,7 @@ from mailraft.sieve.scanners import DEFAULT_SPAM_SCANNERS, DEFAULT_VIRUS_SCANNER
 
 
 def build_sieve_limits(settings: GatewaySettings) -> Limits:
-    """Return the limits of scripts. Additional redirects leave room for as many other actions."""
+    """Return the limits of scripts. Each additional redirect raises the limit of actions."""
     additional = max(settings.sieve_redirects_max - DEFAULT_LIMITS.max_redirects, 0)
     return Limits(
         max_redirects=settings.sieve_redirects_max,
