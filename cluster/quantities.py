@@ -2,23 +2,55 @@
 
 from __future__ import annotations
 
+import math
 import re
+from fractions import Fraction
 
-_UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
-_UNITS_BYTES = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
+# Each unit of time with its length in milliseconds. A long name may also be plural.
+_TIME_UNITS = {
+    ("ms", "msec", "millisecond"): 1,
+    ("s", "sec", "second"): 1_000,
+    ("m", "min", "minute"): 60_000,
+    ("h", "hr", "hour"): 3_600_000,
+    ("d", "day"): 86_400_000,
+    ("w", "week"): 604_800_000,
+}
+_UNITS_MS = {
+    name: length_ms
+    for (symbol, *words), length_ms in _TIME_UNITS.items()
+    for name in (symbol, *words, *(f"{each}s" for each in words))
+}
+_UNITS_BYTES = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
+_DURATION_PART = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)\s*([A-Za-z]+)\s*")
+_SIZE = re.compile(r"(\d{1,15})\s*(?:b|bytes?)?|(\d{1,15}(?:\.\d{1,9})?)\s*([kmgt])(?:i?b|i)?")
 
 
 def parse_duration_ms(text: str) -> int:
-    """Parse a duration with a unit, such as "10m", into milliseconds. Raises ValueError."""
-    match = re.fullmatch(r"(\d{1,9})(ms|s|m|h|d|w)|0", text)
-    if match is None:
+    """Parse a duration with units, such as "10m", "1h30m" or "1.5 days", into milliseconds.
+
+    Raises ValueError.
+    """
+    text = text.strip()
+    if text == "0":
+        return 0
+    parts = _DURATION_PART.findall(text)
+    # Other programs read M as months, so it is not taken for minutes.
+    are_units_known = all(unit != "M" and unit.lower() in _UNITS_MS for _, unit in parts)
+    if not parts or not are_units_known or _DURATION_PART.sub("", text):
         raise ValueError("expected a duration with a unit (ms, s, m, h, d, w), for example 10m")
-    return int(match[1]) * _UNITS_MS[match[2]] if match[1] else 0
+    total_ms = sum(Fraction(number) * _UNITS_MS[unit.lower()] for number, unit in parts)
+    # Rounding could result in 0, which often means "never".
+    if total_ms.denominator != 1:
+        raise ValueError("expected a duration that is a whole number of milliseconds")
+    return int(total_ms)
 
 
 def parse_size(text: str) -> int:
-    """Parse a size in bytes, with an optional binary suffix K, M, G or T. Raises ValueError."""
-    match = re.fullmatch(r"(\d{1,15})([kmgt]?)(i?b)?", text.lower())
-    if match is None or (match[3] == "ib" and not match[2]):
-        raise ValueError("expected a size such as 500M or 5G")
-    return int(match[1]) * _UNITS_BYTES[match[2]]
+    """Parse a size in bytes, such as "4096", "1.5G" or "500 MB". Raises ValueError.
+
+    All units are binary, as in Dovecot. A fraction of a byte is rounded up.
+    """
+    match = _SIZE.fullmatch(text.strip().lower())
+    if match is None:
+        raise ValueError("expected a size such as 500M or 1.5G")
+    return int(match[1]) if match[1] else math.ceil(Fraction(match[2]) * _UNITS_BYTES[match[3]])

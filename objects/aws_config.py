@@ -168,7 +168,7 @@ def _read_sections(
     path = Path(environment.get(variable) or default).expanduser()
     parser = configparser.RawConfigParser()
     try:
-        parser.read_string(path.read_text("utf-8"))
+        parser.read_string(path.read_text("utf-8-sig"))
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:

@@ -11,6 +11,7 @@ for the last segment as the nonce, so segments cannot be reordered or removed.
 from __future__ import annotations
 
 import base64
+import codecs
 import hmac
 import secrets
 import struct
@@ -85,8 +86,10 @@ class KeyRing:
 
         The error is a KeyPurposeError if `purpose` is given and the file states the other one.
         """
+        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            raise ValueError("it is UTF-16: save it as UTF-8")
         keys, stated = [], ""
-        for number, line in enumerate(content.splitlines(), 1):
+        for number, line in enumerate(content.removeprefix(codecs.BOM_UTF8).splitlines(), 1):
             for each in (PURPOSE_BACKUPS, PURPOSE_COLD_STORAGE):
                 if line.strip() == f"{_PURPOSE_PREFIX}{each}".encode():
                     stated = each

@@ -51,6 +51,9 @@ completion to your shell.
 You can name a mailbox by its path (`Archive/2026`), its ID or its role (`trash`). Letter case is
 ignored unless that would be ambiguous. You can select messages by ID, by UID or with search
 conditions, which `mailraft mail search --help` lists.
+
+An option that takes a size or a duration accepts [the units of the settings](configuration.md), as
+in `--max-bytes 1.5G` or `--timeout 10m`. A plain number has the unit that the option names.
 """
 COMMON_OPTIONS = """
 Every command that prints a result accepts `--output`. Every command that connects to a cluster
@@ -73,9 +76,9 @@ A process reads its settings from one TOML file (`--config FILE`) and from envir
 which override the file. Either source is sufficient. Relative paths in the file are resolved
 against the file's directory, and those in the environment against the current directory.
 
-A size is a number of bytes, or text with a binary unit: `"512K"`, `"256M"`, `"1G"`, `"2T"`. A
+A size is a number of bytes, or text with a binary unit: `"512K"`, `"256 MB"`, `"1.5G"`, `"2T"`. A
 duration is a number in the unit that ends the setting's name (`_s` or `_ms`), or text with its own
-unit: `"500ms"`, `"90s"`, `"10m"`, `"12h"`, `"30d"`, `"2w"`.
+unit: `"500ms"`, `"90s"`, `"1h30m"`, `"1.5d"`, `"30 days"`, `"2w"`.
 
 If a value is invalid or a name is unknown, the process prints one error line and exits with
 status 2. `mailraft config check FILE --show` prints the effective settings. No setting contains a
@@ -284,7 +287,7 @@ def _type(field: dict[str, Any]) -> str:
     )
     if minimum is not None:
         words += f" from {minimum}" if maximum < 0 else f" from {minimum} to {maximum}"
-    return f"{words} matching `{field['pattern']}`" if "pattern" in field else words
+    return str(words)
 
 
 def _table(headers: Iterable[str], rows: Iterable[Iterable[str]]) -> str:

@@ -16,6 +16,6 @@ PasswordStdinOption = Annotated[
 
 def read_password_line() -> str:
     """Return the first line of standard input. Raises SettingsError if it is empty."""
-    if password := sys.stdin.readline().rstrip("\r\n"):
+    if password := sys.stdin.readline().removeprefix("\ufeff").rstrip("\r\n"):
         return password
     raise SettingsError("the password on standard input is empty")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import datetime as dt
+import math
 import time
+from collections.abc import Callable
 
 import typer
 
@@ -16,6 +18,37 @@ def parse_duration_argument(text: str) -> int:
         return parse_duration_ms(text)
     except ValueError as error:
         raise typer.BadParameter(f"{text!r}: {error}") from None
+
+
+def make_duration_parser(
+    unit: str, minimum: float = 0, maximum: float = math.inf
+) -> Callable[[str], float]:
+    """Return the parser of an option that is a number in `unit`, such as "s", or has its own unit.
+
+    The result and the limits are in `unit`.
+    """
+
+    def parse(text: str) -> float:
+        try:
+            value = float(text)
+        except ValueError:
+            value = parse_duration_argument(text) / parse_duration_ms(f"1{unit}")
+        if not minimum <= value <= maximum:
+            upper = f" and at most {maximum:g}{unit}" if maximum < math.inf else ""
+            raise typer.BadParameter(f"{text!r} must be at least {minimum:g}{unit}{upper}")
+        return value
+
+    return parse
+
+
+def parse_mebibytes(text: str) -> int:
+    """Parse a number of MiB, or a size with its own unit, into MiB."""
+    if str(text).strip().isdecimal():
+        return int(text)
+    mebibytes, remainder = divmod(parse_size_bytes(text), 1 << 20)
+    if remainder:
+        raise typer.BadParameter(f"{text!r} is not a whole number of MiB")
+    return mebibytes
 
 
 def parse_time_ms(text: str) -> int:

@@ -31,6 +31,7 @@ from mailraft.cluster.cli.output import (
     print_result,
     report_errors,
 )
+from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError
 from mailraft.common.progress import show_steps
 
@@ -67,7 +68,12 @@ NoWaitOption = Annotated[
 ]
 TimeoutOption = Annotated[
     float,
-    typer.Option("--timeout", min=1, metavar="SECONDS", help="How long to wait for the job."),
+    typer.Option(
+        "--timeout",
+        parser=make_duration_parser("s", 1),
+        metavar="SECONDS",
+        help="How long to wait for the job.",
+    ),
 ]
 
 P = ParamSpec("P")

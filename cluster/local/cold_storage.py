@@ -25,7 +25,7 @@ def prepare_settings(directory: Path, url: str, key_file: Path | None) -> dict[s
     """
     path = directory / SETTINGS_FILE
     try:
-        values: dict[str, str] = tomllib.loads(path.read_text("utf-8")) if path.exists() else {}
+        values: dict[str, str] = tomllib.loads(path.read_text("utf-8-sig")) if path.exists() else {}
     except ValueError as error:
         raise SettingsError(f"{path} is not valid TOML: {error}") from None
     if not url and key_file is None:

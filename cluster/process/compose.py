@@ -7,6 +7,7 @@ status 0.
 from __future__ import annotations
 
 import asyncio
+import codecs
 import gc
 import importlib
 import resource
@@ -109,7 +110,7 @@ def _configure_logs(settings: ProcessSettings, **context: str | int) -> bytes:
 def read_log_key(path: Path) -> bytes:
     """Read the key with which account names are hashed in logs. Raises SettingsError."""
     try:
-        key = path.read_bytes().strip()
+        key = path.read_bytes().removeprefix(codecs.BOM_UTF8).strip()
     except OSError as error:
         raise SettingsError(f"bad setting log_key_file: {path}: {error.strerror}") from error
     if len(key) < LOG_KEY_BYTES_MIN:

@@ -15,6 +15,7 @@ from pathlib import Path
 from imapclient import IMAPClient
 from imapclient.exceptions import LoginError
 
+from mailraft.common import textfile
 from mailraft.common.errors import FileError, SettingsError
 
 PASSWORD_VARIABLE = "MAILRAFT_IMAP_PASSWORD"  # noqa: S105  # where it is, not what it is
@@ -47,7 +48,10 @@ def obtain_secret(
     if password_file and token_file:
         raise SettingsError("--password-file and --token-file cannot be combined", "omit one")
     if password_file:
-        return password_file.read_text("utf-8-sig").rstrip("\r\n")
+        try:
+            return textfile.read(password_file).rstrip("\n")
+        except ValueError as error:
+            raise SettingsError(f"{password_file} {error}") from None
     password, token_text = os.environ.get(PASSWORD_VARIABLE), os.environ.get(TOKEN_VARIABLE)
     if password and token_text and not token_file:
         raise SettingsError(f"{PASSWORD_VARIABLE} and {TOKEN_VARIABLE} are both set", "unset one")

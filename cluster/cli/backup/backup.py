@@ -25,6 +25,7 @@ from mailraft.cluster.cli.output import (
     print_text,
     report_errors,
 )
+from mailraft.cluster.cli.quantities import make_duration_parser, parse_mebibytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
 from mailraft.common.progress import show_progress
@@ -64,7 +65,7 @@ RateOption = Annotated[
     int,
     typer.Option(
         "--rate",
-        min=0,
+        parser=parse_mebibytes,
         metavar="MIB",
         help="Read at most this many MiB/s from each node; 0 uses the node's own limit.",
     ),
@@ -124,7 +125,7 @@ async def stream(
     base_every: Annotated[
         float,
         typer.Option(
-            min=0,
+            parser=make_duration_parser("h"),
             metavar="HOURS",
             help="Interval between base backups; 0 disables periodic backups.",
         ),
@@ -136,7 +137,7 @@ async def stream(
         float,
         typer.Option(
             "--for",
-            min=0,
+            parser=make_duration_parser("s"),
             metavar="SECONDS",
             help="Stop after this many seconds; 0 runs until interrupted.",
         ),

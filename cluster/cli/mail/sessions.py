@@ -11,6 +11,7 @@ import typer
 
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.output import Output, emit, emit_table, fail, print_text, print_warnings
+from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
 from mailraft.v1 import session_pb2 as pb
@@ -35,7 +36,10 @@ SelectorsArgument = Annotated[
 TimeoutOption = Annotated[
     float,
     typer.Option(
-        "--timeout", min=1, max=50, metavar="SECONDS", help="How long to wait for a gateway."
+        "--timeout",
+        parser=make_duration_parser("s", 1, 50),
+        metavar="SECONDS",
+        help="How long to wait for a gateway, at most 50 s.",
     ),
 ]
 

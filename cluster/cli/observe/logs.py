@@ -19,6 +19,7 @@ from mailraft.cluster.cli.output import (
     emit_table,
     report_errors,
 )
+from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.errors import SettingsError
 from mailraft.wire.server.slow_log import EVENT
 
@@ -47,7 +48,8 @@ def slow_log(
         float,
         typer.Option(
             "--at-least-ms",
-            min=0,
+            parser=make_duration_parser("ms"),
+            metavar="MILLISECONDS",
             help="Show only calls that took at least this many milliseconds.",
         ),
     ] = 0.0,

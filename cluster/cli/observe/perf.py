@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode
 from mailraft.common.private_files import check_writable
@@ -30,10 +31,9 @@ async def check_perf(
         float,
         typer.Option(
             "--for",
-            min=1,
-            max=SECONDS_MAX,
+            parser=make_duration_parser("s", 1, SECONDS_MAX),
             metavar="SECONDS",
-            help="Duration of the delivery test.",
+            help=f"Duration of the delivery test, at most {SECONDS_MAX:g} s.",
         ),
     ] = 5.0,
     dry_run: DryRunOption = False,

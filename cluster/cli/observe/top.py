@@ -11,6 +11,7 @@ import typer
 
 from mailraft.cluster.cli.connect import LOCAL_DIRECTORY, ClusterConnection
 from mailraft.cluster.cli.output import Output, emit_json
+from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.local import runfile
@@ -40,7 +41,12 @@ async def top(
     ] = None,
     interval_s: Annotated[
         float,
-        typer.Option("--interval", min=INTERVAL_MIN_S, help="Refresh interval in seconds."),
+        typer.Option(
+            "--interval",
+            parser=make_duration_parser("s", INTERVAL_MIN_S),
+            metavar="SECONDS",
+            help="Refresh interval in seconds.",
+        ),
     ] = 2.0,
     once: Annotated[bool, typer.Option("--once", help="Print the view once and exit.")] = False,
     picture: Annotated[

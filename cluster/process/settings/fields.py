@@ -12,6 +12,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from mailraft.cluster import quantities
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import SettingsError
+from mailraft.common import textfile
 
 MIB = 1024 * 1024
 # Labels may be international (RFC 6531). An address literal is a domain too (RFC 5321).
@@ -19,6 +20,8 @@ _DOMAIN = re.compile(r"(?:(?:[\w-]|[^\s\x00-\x7f])++\.?)++|\[[\w.:]+\]")
 MAIL_ADDRESS = re.compile(rf'[^\s\x00-\x1f\x7f"<>@,]+@(?:{_DOMAIN.pattern})')
 # Marks the settings that name an address on which the process listens.
 LISTENER = object()
+# In TOML, a line at the end of a file belongs to the last table.
+MISPLACED_KEY = "is not a setting of this table; move it above the first [table] line of the file"
 # The reference page names the type of a setting after its format.
 _SIZE = Field(json_schema_extra={"format": "size"})
 _DURATION = Field(json_schema_extra={"format": "duration"})
@@ -68,6 +71,21 @@ def _parse_milliseconds(value: Any) -> Any:
     return quantities.parse_duration_ms(value) if _has_unit(value) else value
 
 
+def _parse_hours(value: Any) -> Any:
+    return quantities.parse_duration_ms(value) / 3_600_000 if _has_unit(value) else value
+
+
+def require_pattern(pattern: str, requirement: str) -> AfterValidator:
+    """Return a validator for text, whose error states the `requirement` instead of the pattern."""
+
+    def validate(text: str) -> str:
+        if not re.fullmatch(pattern, text):
+            raise ValueError(requirement)
+        return text
+
+    return AfterValidator(validate)
+
+
 Domain = Annotated[str, AfterValidator(_validate_domain)]
 Address = Annotated[str, AfterValidator(_validate_address)]
 MailAddress = Annotated[str, AfterValidator(_validate_mail_address)]
@@ -84,6 +102,8 @@ Duration = Annotated[float, BeforeValidator(_parse_seconds), _DURATION]
 WholeDuration = Annotated[int, BeforeValidator(_parse_seconds), _DURATION]
 # Milliseconds, or text such as "2s".
 DurationMs = Annotated[int, BeforeValidator(_parse_milliseconds), _DURATION]
+# Hours, or text such as "7d".
+Hours = Annotated[float, BeforeValidator(_parse_hours), _DURATION]
 
 
 class SettingsTable(BaseModel):
@@ -101,11 +121,11 @@ def read_secret(setting: str, path: Path) -> str:
     """Read the one-line secret from the file that `setting` names. Raises SettingsError."""
     problem = f"bad setting {setting}: {path}"
     try:
-        secret = path.read_text(encoding="utf-8-sig").rstrip("\n")
+        secret = textfile.read(path).rstrip("\n")
     except OSError as error:
         raise SettingsError(f"{problem}: {error.strerror}") from error
-    except UnicodeDecodeError:
-        raise SettingsError(f"{problem} is not UTF-8") from None
+    except ValueError as error:
+        raise SettingsError(f"{problem} {error}") from None
     if not secret or not secret.isprintable():
         raise SettingsError(f"{problem} must contain one line with the password")
     return secret

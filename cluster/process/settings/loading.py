@@ -15,7 +15,7 @@ from pydantic import BaseModel, ValidationError
 
 from mailraft.cluster import toml_format
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.process.settings.fields import LISTENER, TcpListenerAddress
+from mailraft.cluster.process.settings.fields import LISTENER, MISPLACED_KEY, TcpListenerAddress
 from mailraft.cluster.process.settings.gateway import GatewaySettings
 from mailraft.cluster.process.settings.process import ENV_PREFIX, ProcessSettings
 from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettings, ServerSettings
@@ -188,6 +188,8 @@ def _format_validation_error(
             problem = "is not set"
         case "missing":
             problem = f"is not set (in the file, or as {ENV_PREFIX}{name.upper()})"
+        case "extra_forbidden" if len(first["loc"]) > 1 and first["loc"][-1] in kind.model_fields:
+            problem = f"belongs in the table [{table}]" if table else MISPLACED_KEY
         case "extra_forbidden":
             suggestions = difflib.get_close_matches(name, _list_setting_names(kind), 1)
             problem = "unknown setting" + "".join(f": did you mean {each}?" for each in suggestions)

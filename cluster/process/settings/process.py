@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from mailraft.cluster.control.topology.addresses import is_loopback
 from mailraft.cluster.process.log_level import LogLevel
-from mailraft.cluster.process.settings.fields import Address, Duration, TcpListenerAddress
+from mailraft.cluster.process.settings.fields import (
+    Address,
+    Duration,
+    TcpListenerAddress,
+    require_pattern,
+)
 
 ENV_PREFIX = "MAILRAFT_"
 
 LogFormat = Literal["auto", "json", "console"]
 Component = Literal["node", "router", "client", "gateway", "cluster", "wire"]
+
+_Certificate = Annotated[
+    str,
+    require_pattern(
+        r"[a-z0-9-]{0,63}",
+        "must be at most 63 characters of a-z, 0-9 and -, without a directory or .pem",
+    ),
+]
 
 
 class ProcessSettings(BaseSettings):
@@ -35,7 +48,7 @@ class ProcessSettings(BaseSettings):
 
     Required unless `insecure` is set.
     """
-    certificate: str = Field(default="", pattern=r"^[a-z0-9-]{0,63}$")
+    certificate: _Certificate = ""
     """Name of this process's certificate in `certs_folder`.
 
     If empty, the name is node-NUMBER, router or gateway. A gateway falls back to client if the

@@ -9,9 +9,16 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from mailraft.cluster.process.settings.fields import Duration, SettingsTable
+from mailraft.cluster.process.settings.fields import Duration, SettingsTable, require_pattern
 
 _URL = re.compile(r"ldaps?://(?:[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\])(?::([0-9]{1,5}))?")
+
+_NameAttribute = Annotated[
+    str,
+    require_pattern(
+        r"[A-Za-z][A-Za-z0-9-]*", "must be the name of one LDAP attribute, such as mail or uid"
+    ),
+]
 
 
 def _validate_url(url: str) -> str:
@@ -60,7 +67,7 @@ class LdapSettings(SettingsTable):
     """
     recipient_filter: _Filter = "(mail=%u)"
     """Filter that finds the entry of a recipient address. If it is empty, none are looked up."""
-    name_attribute: str = Field(default="mail", pattern=r"^[A-Za-z][A-Za-z0-9-]*$")
+    name_attribute: _NameAttribute = "mail"
     """Attribute that names a user's account. Each entry must have exactly one value."""
     timeout_s: Duration = Field(default=5.0, gt=0, le=60)
     """Time that one server has for a search and a bind."""

@@ -6,7 +6,7 @@ from typing import Annotated, Literal, Self, get_args
 
 from pydantic import Field, model_validator
 
-from mailraft.cluster.process.settings.fields import Domain
+from mailraft.cluster.process.settings.fields import Domain, require_pattern
 from mailraft.cluster.process.settings.gateway.hook import HookSettings
 from mailraft.cluster.process.settings.gateway.ldap import LdapSettings
 from mailraft.cluster.process.settings.gateway.oauth import OAuthSettings
@@ -14,6 +14,13 @@ from mailraft.cluster.process.settings.gateway.postfix import PostfixSettings
 
 # Each back end other than the store has a table of settings with the same name.
 BackendName = Literal["store", "hook", "ldap", "oauth"]
+
+_MasterUserSeparator = Annotated[
+    str,
+    require_pattern(
+        r"[^\w\s@.+-]", "must be one punctuation character other than @, ., +, - and _, such as *"
+    ),
+]
 
 
 class LoginSettings(PostfixSettings):
@@ -31,7 +38,7 @@ class LoginSettings(PostfixSettings):
     """
     master_users: list[Annotated[str, Field(min_length=1)]] = Field(default_factory=list)
     """Exact ids of the accounts that may log in as any other user with their own credentials."""
-    master_user_separator: str = Field(default="*", pattern=r"^[^\w\s@.+-]$")
+    master_user_separator: _MasterUserSeparator = "*"
     """Character that separates the user from the master user in the login name `user*master`."""
     hook: HookSettings | None = None
     """The HTTP hook, if `login_backends` lists it."""

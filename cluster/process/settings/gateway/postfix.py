@@ -8,10 +8,16 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.cluster import quantities
-from mailraft.cluster.process.settings.fields import Domain, ListenerAddress
+from mailraft.cluster.process.settings.fields import Domain, ListenerAddress, require_pattern
 from mailraft.cluster.process.settings.process import ProcessSettings
 
 _GRACE_MAX_BYTES = 2**40  # No delivery is this large, and the value must fit into a request.
+_OverQuotaAction = Annotated[
+    str,
+    require_pattern(
+        r"[ -~]+", "must be one line of printable ASCII, such as '552 5.2.2 Mailbox is full'"
+    ),
+]
 
 
 def _validate_delimiter(characters: str) -> str:
@@ -68,7 +74,7 @@ class PostfixSettings(ProcessSettings):
     """HOST:PORT or Unix socket path on which to answer the quota checks of Postfix
     (`check_policy_service`); disabled if empty.
     """
-    over_quota_action: str = Field(default="552 5.2.2 Mailbox is full", pattern=r"^[ -~]+$")
+    over_quota_action: _OverQuotaAction = "552 5.2.2 Mailbox is full"
     """The access(5) action that Postfix receives for a full mailbox.
 
     With `452 4.2.2 Mailbox is full`, the sending server tries again later.

@@ -7,7 +7,13 @@ import time
 import pytest
 import typer
 
-from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes, parse_time_ms
+from mailraft.cluster.cli.quantities import (
+    make_duration_parser,
+    parse_duration_argument,
+    parse_mebibytes,
+    parse_size_bytes,
+    parse_time_ms,
+)
 
 
 @pytest.mark.parametrize(
@@ -18,6 +24,9 @@ from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_
         ("5G", 5 << 30),
         ("500mb", 500 << 20),
         ("1KiB", 1024),
+        ("1.5G", 3 << 29),
+        (" 500 MB ", 500 << 20),
+        ("100 bytes", 100),
     ],
 )
 def test_sizes(text: str, size: int) -> None:
@@ -25,7 +34,7 @@ def test_sizes(text: str, size: int) -> None:
     assert parse_size_bytes(text) == size
 
 
-@pytest.mark.parametrize("text", ["", "-1", "5 G", "5iB", "1.5G", "much"])
+@pytest.mark.parametrize("text", ["", "-1", "1,5G", "5iB", "1.5", "1 000", "1G500M", "much"])
 def test_an_invalid_size(text: str) -> None:
     """An invalid size is a usage error."""
     with pytest.raises(typer.BadParameter, match="is not a size"):
@@ -41,6 +50,35 @@ def test_durations() -> None:
     ) == (0, 90_000, 1_209_600_000)
     with pytest.raises(typer.BadParameter, match="expected a duration with a unit"):
         parse_duration_argument("30")
+
+
+@pytest.mark.parametrize("text", ["36h", "36 H", "1.5d", "1d12h", "1 day 12 hours", "2160min"])
+def test_spellings_of_a_duration(text: str) -> None:
+    """A duration may have a fraction, spaces, long unit names and several parts."""
+    assert parse_duration_argument(text) == 36 * 3_600_000
+
+
+@pytest.mark.parametrize("text", ["", "1M", "1 month", "1,5h", "-1h", "1h30", "0.4ms", "h"])
+def test_an_ambiguous_duration_is_refused(text: str) -> None:
+    """No duration is guessed, and none is rounded to zero."""
+    with pytest.raises(typer.BadParameter, match="expected a duration"):
+        parse_duration_argument(text)
+
+
+def test_options_with_a_default_unit() -> None:
+    """A plain number keeps the option's unit, and the limits apply to both spellings."""
+    parse = make_duration_parser("h", 1, 48)
+    assert (parse("1.5"), parse("90m"), parse("2d")) == (1.5, 1.5, 48)
+    for text in ("0.5", "3d", "nan"):
+        with pytest.raises(typer.BadParameter, match="at least 1h and at most 48h"):
+            parse(text)
+    assert (parse_mebibytes("50"), parse_mebibytes("50 MB"), parse_mebibytes("1.5G")) == (
+        50,
+        50,
+        1536,
+    )
+    with pytest.raises(typer.BadParameter, match="whole number of MiB"):
+        parse_mebibytes("500K")
 
 
 def test_accepted_time_formats(monkeypatch: pytest.MonkeyPatch) -> None:
