@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from mailraft.cluster.doctor.postfix_instance import Postfix, find_delay_reason,
 from mailraft.cluster.doctor.programs import ProgramError, find_program
 from mailraft.cluster.process.preflight.listeners import is_overlapping
 from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.cluster.setup.host_files import POSTFIX_LIMITS
 
 _MAPS = {
     "virtual_mailbox_maps": "mailboxes",
@@ -24,6 +26,7 @@ _MAPS = {
     "smtpd_sender_login_maps": "senders",
 }
 _TRANSPORTS = ("virtual_transport", "mailbox_transport", "local_transport")
+_TOKEN_LIMITS = ("line_length_limit", "smtpd_sasl_response_limit")
 _DOMAIN = re.compile(r"\w[\w.-]*")
 
 
@@ -107,12 +110,45 @@ class _PostfixChecks:
                 f"{gateway.recipient_delimiter!r}",
                 self._advise(f"recipient_delimiter={gateway.recipient_delimiter}"),
             )
+        yield from self._check_bare_newlines()
+        yield from self._check_limits()
         for name in ("smtpd_tls_cert_file", "smtpd_tls_key_file"):
             if (path := parameters.get(name, "")).startswith("/") and _is_missing(path):
                 file = gateway.tls_key if name.endswith("key_file") else gateway.tls_certificate
                 advice = self._advise(f"{name}={file or 'FILE'}")
                 yield Finding.failed(name, f"{path} does not exist", advice)
         yield self._check_queue()
+
+    def _check_bare_newlines(self) -> Iterator[Finding]:
+        name = "smtpd_forbid_bare_newline"
+        problem = (
+            "Postfix ends a message at a dot after a bare line feed, which allows SMTP smuggling"
+        )
+        if name not in self._postfix.parameters:
+            yield Finding.warning(name, problem, "upgrade Postfix, which lacks this parameter")
+        elif advice := self._advise_change(name, "normalize", lambda value: value.lower() == "no"):
+            yield Finding.warning(name, problem, advice)
+
+    def _check_limits(self) -> Iterator[Finding]:
+        gateway = self._gateway
+        for name, minimum in POSTFIX_LIMITS.items():
+            is_for_tokens = name in _TOKEN_LIMITS
+            if not (
+                gateway.postfix_sasl_address if is_for_tokens else gateway.postfix_maps_address
+            ):
+                continue
+            if advice := self._advise_change(name, str(minimum), partial(_is_below, minimum)):
+                subject = "the longest tokens" if is_for_tokens else "the largest aliases"
+                problem = f"the limit is too low for {subject} that the gateway accepts"
+                yield Finding.warning(name, problem, advice)
+
+    def _advise_change(self, name: str, wanted: str, is_wrong: Callable[[str], bool]) -> str:
+        """Return how to correct a parameter in main.cf or master.cf, or "" if it is right."""
+        if is_wrong(self._postfix.parameters.get(name, "")):
+            return self._advise(f"{name}={wanted}")
+        services = [each for each in self._services if is_wrong(each.parameters.get(name, ""))]
+        changes = [f"{each.name}/inet/{name}={wanted}" for each in services]
+        return self._advise("-P", *changes) if changes else ""
 
     def _delivers_to_gateway(self, parameter: str) -> bool:
         service, _, endpoint = self._postfix.parameters.get(parameter, "").partition(":")
@@ -274,6 +310,10 @@ def _get_chroot_advice(address: str) -> str:
         "; a service that master.cf runs in a chroot reaches only sockets within queue_directory, "
         "so prefer a TCP address on loopback"
     )
+
+
+def _is_below(minimum: int, value: str) -> bool:
+    return value.isdecimal() and int(value) < minimum
 
 
 def _is_missing(path: str) -> bool:

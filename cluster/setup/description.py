@@ -9,11 +9,13 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Annotated, Any, Self
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, BaseModel, Field, model_validator
 
 from mailraft.cluster.control.topology.mapfile import SHARDS_MAX
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN
-from mailraft.cluster.process.settings.fields import Domain, SettingsTable
+from mailraft.cluster.process.settings import GatewaySettings, NodeSettings, RouterSettings
+from mailraft.cluster.process.settings.fields import MISPLACED_KEY, Domain, Hours, SettingsTable
+from mailraft.cluster.setup import postfix_table
 from mailraft.objects.s3 import SCHEME, parse_url
 
 # A node and a gateway each use about one core, and the third is left for compaction and Postfix.
@@ -25,6 +27,11 @@ _DNS_NAME = re.compile(r"([a-z0-9]([a-z0-9-]*[a-z0-9])?\.)*[a-z]([a-z0-9-]*[a-z0
 _POSTFIX_KEY = re.compile(r"([^\s/=]+/[a-z-]+/)?\w[\w.-]*", re.ASCII)
 # These paths are written into systemd units and shell scripts.
 _PLAIN_PATH = re.compile(r"/[\w./@+-]+", re.ASCII)
+_PROCESS_TABLES: dict[str, type[BaseModel]] = {
+    "gateway": GatewaySettings,
+    "node": NodeSettings,
+    "router": RouterSettings,
+}
 
 
 def _validate_host_name(name: str) -> str:
@@ -105,7 +112,7 @@ class BackupDescription(SettingsTable):
     host: str
     store: Annotated[str, AfterValidator(_validate_store)]
     key_file: Annotated[str, AfterValidator(_validate_plain_path)] | None = None  # On the host.
-    base_every: float = Field(default=24, ge=0)
+    base_every: Hours = Field(default=24, ge=0)
     keep: int = Field(default=14, ge=0)
 
     @property
@@ -130,7 +137,33 @@ class Description(SettingsTable):
     backup: BackupDescription | None = None
     node: Settings
     gateway: Settings
-    postfix: dict[PostfixKey, str | int] = Field(default_factory=dict)
+    postfix: dict[PostfixKey, str] = Field(default_factory=dict)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _convert_postfix_table(cls, values: dict[str, Any]) -> dict[str, Any]:
+        if not isinstance(table := values.get("postfix"), dict):
+            return values
+        converted = {}
+        for key, value in table.items():
+            try:
+                _require_postfix_parameter(key)
+                converted[key] = postfix_table.format_value(key, value)
+            except ValueError as error:
+                raise ValueError(f"postfix.{key}: {error}") from None
+        return values | {"postfix": converted}
+
+    @model_validator(mode="after")
+    def _require_keys_above_tables(self) -> Self:
+        for prefix, owner in {
+            "": self,
+            **{f"hosts.{n}.": h for n, h in self.hosts.items()},
+        }.items():
+            for name, kind in _PROCESS_TABLES.items():
+                keys = (getattr(owner, name, None) or {}).keys() - kind.model_fields.keys()
+                for key in sorted(keys & Description.model_fields.keys()):
+                    raise ValueError(f"{prefix}{name}.{key}: {MISPLACED_KEY}")
+        return self
 
     @model_validator(mode="after")
     def _require_distinct_addresses(self) -> Self:
@@ -191,6 +224,16 @@ class Description(SettingsTable):
 
     def _count_processes(self, host: HostDescription) -> int:
         return min(max(1, (host.cores or self.cores) // CORES_PER_NODE), PROCESSES_MAX)
+
+
+def _require_postfix_parameter(key: str) -> None:
+    """Reject a key of mailraft that was appended to the file, and so became part of `[postfix]`."""
+    if key in Description.model_fields:
+        raise ValueError(MISPLACED_KEY)
+    tables = {"hosts.NAME": HostDescription, "backup": BackupDescription, **_PROCESS_TABLES}
+    for table, kind in tables.items():
+        if key in kind.model_fields and key != "recipient_delimiter":
+            raise ValueError(f"is not a parameter of Postfix; move it into the table [{table}]")
 
 
 def merge(base: Mapping[str, Any], *overrides: Mapping[str, Any]) -> dict[str, Any]:

@@ -185,5 +185,5 @@ def _build_postfix_fields(description: Description) -> dict[str, Any]:
     )
     for name, value in description.postfix.items():
         table = overrides if "/" in name else main
-        table[name] = combine_values(name, table.get(name, ""), str(value))
+        table[name] = combine_values(name, table.get(name, ""), value)
     return {"postfix_main": main, "postfix_master": master, "postfix_overrides": overrides}

@@ -6,10 +6,21 @@ import re
 from collections.abc import Sequence
 from importlib import resources
 
+from mailraft.accounts.addresses import resolver
 from mailraft.cluster.setup.installer.paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY
+from mailraft.gateway.auth import sasl as sasl_limits
 from mailraft.objects.s3 import SCHEME
 
 MESSAGE_SIZE_LIMIT = 50_000_000
+# Postfix counts a nested alias again for each alias that refers to it, and mailraft only once.
+_ALIAS_TARGETS_MAX = resolver.TARGETS_MAX * resolver.DEPTH_MAX
+# With lower values, Postfix would refuse tokens and aliases that the gateway accepts.
+POSTFIX_LIMITS = {
+    "line_length_limit": sasl_limits.LINE_MAX_BYTES,  # A client may send its token with AUTH.
+    "smtpd_sasl_response_limit": sasl_limits.RESPONSE_MAX_BYTES,
+    "virtual_alias_expansion_limit": _ALIAS_TARGETS_MAX,
+    "duplicate_filter_limit": _ALIAS_TARGETS_MAX,
+}
 
 
 def postfix_settings(
@@ -32,6 +43,9 @@ def postfix_settings(
         "recipient_delimiter": recipient_delimiter,
         "message_size_limit": str(MESSAGE_SIZE_LIMIT),
         "mailbox_size_limit": "0",
+        # Otherwise a dot after a bare line feed ends a message, which allows SMTP smuggling.
+        "smtpd_forbid_bare_newline": "normalize",
+        **{name: str(value) for name, value in POSTFIX_LIMITS.items()},
         "virtual_mailbox_domains": ", ".join(domains),
         "virtual_alias_domains": "",
         "virtual_transport": f"lmtp:inet:{lmtp}",

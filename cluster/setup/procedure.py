@@ -17,7 +17,14 @@ from pathlib import Path
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import SettingsError, UnreachableError
 from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.cluster.setup import advice, host_bundle, identities, membership, program
+from mailraft.cluster.setup import (
+    advice,
+    host_bundle,
+    identities,
+    membership,
+    postfix_table,
+    program,
+)
 from mailraft.cluster.setup.adoption import ManualInstallation
 from mailraft.cluster.setup.bundle_store import BundleStore
 from mailraft.cluster.setup.description_file import DescriptionChanges, DescriptionFile
@@ -97,6 +104,9 @@ class _Setup:
     def run(self) -> SetupReport:
         options, report = self._options, self._report
         self._check_version()
+        report.notes += postfix_table.check_values(
+            self._description.postfix, self._directory.description
+        )
         cluster_map = self._determine_map()
         new_nodes = membership.plan_new_nodes(self._description, cluster_map)
         self._check_membership(cluster_map, new_nodes)

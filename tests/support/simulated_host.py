@@ -78,6 +78,8 @@ class SimulatedHost(Host):
         self.restarts: list[str] = []
         self.crashing: set[str] = set()
         self.quorum_obstacle = ""
+        self.silent_ports: set[int] = set()
+        self.runs_postfix_check = False  # The check takes seconds, and needs root.
         self.operations_left = sys.maxsize
         self._clock = 0.0
 
@@ -107,6 +109,12 @@ class SimulatedHost(Host):
     def fetch(self, url: str) -> str | None:
         return "cluster: ok\nready\n"
 
+    def read_greeting(self, address: str, port: int) -> str:
+        return "220 mail" if "postfix" in self.running and port not in self.silent_ports else ""
+
+    def check_postfix(self, commands, restrictions) -> list[str]:
+        return super().check_postfix(commands, restrictions) if self.runs_postfix_check else []
+
     def now(self) -> float:
         return self._clock
 
@@ -125,7 +133,19 @@ class SimulatedHost(Host):
         else:
             output = self._simulate(name, command)
             result = subprocess.CompletedProcess(command, int(output is None), output or "", "bad")
-        if not {"show", "is-enabled", "is-active", "status", "-n", "-M", "-P", "-d"} & {*command}:
+        queries = {
+            "show",
+            "is-enabled",
+            "is-active",
+            "status",
+            "-n",
+            "-nx",
+            "-M",
+            "-P",
+            "-Px",
+            "-d",
+        }
+        if not queries & {*command}:
             self._count_operation()
         return result
 

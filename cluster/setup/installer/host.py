@@ -11,13 +11,16 @@ import socket
 import subprocess
 import time
 import urllib.parse
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from . import postfix_check
 from .errors import InstallError
 
 COMMAND_DEADLINE_S = 900.0
 HTTP_DEADLINE_S = 5.0
+SMTP_DEADLINE_S = 15.0  # postscreen(8) may delay its greeting by several seconds.
 # The caller's environment is not passed on, because its MAILRAFT_* and PIP_* variables would apply
 # to the checks but not to the services.
 _ENVIRONMENT = {
@@ -138,6 +141,25 @@ class Host:
             return None
         finally:
             connection.close()
+
+    def read_greeting(self, address: str, port: int) -> str:
+        """Return the last line of an SMTP server's greeting, or "" if it sends none."""
+        with (
+            suppress(OSError),
+            socket.create_connection((address, port), SMTP_DEADLINE_S) as connection,
+            connection.makefile("rb") as lines,
+        ):
+            greeting = next((each for each in lines if each[3:4] != b"-"), b"")
+            with suppress(OSError):
+                connection.sendall(b"QUIT\r\n")
+            return greeting.decode(errors="replace")
+        return ""
+
+    def check_postfix(
+        self, commands: Mapping[str, Sequence[str]], restrictions: Sequence[str]
+    ) -> list[str]:
+        """Return what Postfix would complain about after postconf commands, without a change."""
+        return postfix_check.find_problems(self.path("/etc/postfix"), commands, restrictions)
 
     def now(self) -> float:
         """Return the wall-clock time, which the hosts of a cluster share."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 
 from .context import Installation
+from .errors import RefusedError
+from .postfix_check import NO_GREETING
 
 MAIN_CF, MASTER_CF = "/etc/postfix/main.cf", "/etc/postfix/master.cf"
 # mailraft's entries are added to these lists. The administrator's tables are searched first.
@@ -79,29 +81,62 @@ class PostfixPlan:
         if self._current.get("inet_interfaces") in ("loopback-only", "localhost", "127.0.0.1"):
             self._notes.append("Postfix accepts no mail from other hosts: see its inet_interfaces")
 
+    @property
+    def is_installed(self) -> bool:
+        """Whether the host had Postfix when this plan was made."""
+        return bool(self._current)
+
+    def check(self) -> None:
+        """Let Postfix check a copy of its files with these changes. Raises RefusedError."""
+        if not self.is_installed or not (commands := self._build_commands()):
+            return
+        host = self._run.host
+        restrictions = [
+            value for key, value in self.changes.items() if key.endswith("_restrictions")
+        ]
+        problems = host.check_postfix(commands, restrictions)
+        # The installer does not answer for the administrator's mistakes, unless they stop all mail.
+        existing = set(host.check_postfix({}, ())) if problems else set()
+        if new := [each for each in problems if each not in existing or NO_GREETING in problems]:
+            raise RefusedError(
+                "\n  ".join(
+                    ["Postfix rejects the configuration that the bundle results in:", *new]
+                ),
+                "correct the table postfix in setup.toml or this host's own settings; Postfix was "
+                "not changed, and no service was restarted",
+            )
+        for problem in problems:
+            self._run.note(f"Postfix reports a problem in this host's own settings: {problem}")
+
     def apply(self) -> None:
         run = self._run
         for note in self._notes:
             run.note(note)
         if self._is_new and not run.state.postfix_packaged:
             self._record_packaged_values()
-        commands: dict[str, list[str]] = {}
         for key, value in self.changes.items():
             was = f" (was: {self._current[key]})" if self._current.get(key) else ""
             run.announce(f"set {key} = {value} in Postfix{was}")
-            commands.setdefault(f"{_OPTIONS[key.count('/')]}e", []).append(f"{key}={value}")
         for key in self.removals:
             run.announce(f"unset {key} in Postfix")
-            commands.setdefault(f"{_OPTIONS[key.count('/')]}X", []).append(key)
-        if commands and not run.options.dry_run:
+        if (commands := self._build_commands()) and not run.options.dry_run:
             if not self._is_new:
                 run.back_up(MAIN_CF)
                 run.back_up(MASTER_CF)
-            # A service precedes its overrides in `changes`, and so its command comes first.
             for option, arguments in commands.items():
                 run.host.run("postconf", option, *arguments)
         run.state.postfix, run.state.postfix_is_new = self._wanted, False
         run.save_state()
+
+    def _build_commands(self) -> dict[str, list[str]]:
+        """Return the arguments of postconf that make the changes, by their option."""
+        commands: dict[str, list[str]] = {}
+        # A service precedes its overrides in `changes`, and so its command comes first.
+        for key, value in self.changes.items():
+            commands.setdefault(f"{_OPTIONS[key.count('/')]}e", []).append(f"{key}={value}")
+        for key in self.removals:
+            commands.setdefault(f"{_OPTIONS[key.count('/')]}X", []).append(key)
+        return commands
 
     def _record_packaged_values(self) -> None:
         """Record main.cf before the first change, so that a resumed run does not record its own."""

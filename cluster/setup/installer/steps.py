@@ -13,6 +13,7 @@ from .errors import InstallError, RefusedError
 from .files import FilePlan
 from .paths import DATA_DIRECTORY, FAIL2BAN_DIRECTORY, MAP_FILE, SETTINGS_DIRECTORY, TLS_CERTIFICATE
 from .postfix import MAIN_CF, MASTER_CF, PostfixPlan
+from .smtp_greeting import require_greetings
 
 _FAIL2BAN_START_S = 30.0
 
@@ -27,11 +28,16 @@ def install(run: Installation, bundle: Bundle) -> None:
     files = FilePlan(run, bundle)
     _check_data_directories(run, files)
     _check_no_second_cluster(run, files)
-    _refuse_conflicts(files.conflicts + (PostfixPlan(run).conflicts if serves_mail else []))
+    postfix = PostfixPlan(run) if serves_mail else None
+    _refuse_conflicts(files.conflicts + (postfix.conflicts if postfix else []))
+    if postfix:
+        postfix.check()
 
     state.cluster_id, state.host = manifest.cluster_id, manifest.host
     run.save_state()
     system.install_packages(run)
+    if postfix and not postfix.is_installed:
+        PostfixPlan(run).check()
     system.create_user(run)
     system.create_directories(run)
     directory = program.install(run, bundle)
@@ -164,6 +170,8 @@ def _configure_postfix(run: Installation, files: FilePlan) -> None:
         run.note("Postfix listens on its new addresses only after `systemctl restart postfix`")
     if not run.options.dry_run and not running and run.host.try_run("postfix", "status").returncode:
         raise InstallError("Postfix did not start", "see `journalctl --unit 'postfix*'`")
+    if not run.options.dry_run:
+        require_greetings(run)
 
 
 def _configure_fail2ban(run: Installation, files: FilePlan) -> None:

@@ -117,6 +117,9 @@ def test_processes_export_readiness_and_expiry_times(mail: MailHost) -> None:
         ("smtpd_tls_key_file=/missing.pem", "failed", ["does not exist", "mail.key"]),
         ("smtpd_recipient_restrictions=", "warning", ["add `check_policy_service inet:"]),
         ("recipient_delimiter=", "warning", ["recipient_delimiter=+"]),
+        ("smtpd_forbid_bare_newline=no", "warning", ["smuggling", "bare_newline=normalize"]),
+        ("line_length_limit=2048", "warning", ["tokens", "line_length_limit="]),
+        ("virtual_alias_expansion_limit=1000", "warning", ["aliases", "expansion_limit="]),
         ("virtual_transprot=x", "warning", ["unused parameter: virtual_transprot"]),
     ],
 )

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.cluster.setup import host_files
-from mailraft.cluster.setup.installer.errors import RefusedError
+from mailraft.cluster.setup.installer.errors import InstallError, RefusedError
 from simulated_host import POSTCONF, SimulatedHost, install, make_bundle
 from tidy import ROOT
 
@@ -165,6 +165,16 @@ def test_restrictions_keep_their_order(host: SimulatedHost, tmp_path: Path) -> N
     assert _get(host, key) == f"permit_mynetworks, {value}"
     with pytest.raises(RefusedError, match=f"Postfix has {key} ="):
         _install_with(host, tmp_path, **{key: f"{first}, reject_unauth_destination, reject"})
+
+
+@pytest.mark.parametrize("port", [25, 587])
+def test_a_greeting_is_required(host: SimulatedHost, tmp_path: Path, port: int) -> None:
+    """A Postfix that runs but does not greet fails each run, until it is behind a load balancer."""
+    host.silent_ports = {port}
+    for _ in range(2):
+        with pytest.raises(InstallError, match=f"no SMTP greeting on port {port}"):
+            install(host, make_bundle(tmp_path))
+    _install_with(host, tmp_path, smtpd_upstream_proxy_protocol="haproxy")
 
 
 def test_the_guide_lists_the_settings_of_a_bundle() -> None:
