@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NoReturn, TypeVar
 
 from mailraft.sieve.call import Call
+from mailraft.sieve.compared_values import ValueSource
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Subtests
 from mailraft.sieve.errors import Position, ScriptError, UnknownNameError, quote
 from mailraft.sieve.inclusions import Include
@@ -23,9 +24,9 @@ from mailraft.sieve.scope import Scope
 from mailraft.sieve.syntax import CommandNode
 
 _Closure = TypeVar("_Closure")
-# One clause of an `if` command, or a plain command under `always_true`. The last item is the number
-# of instructions to skip after the statement, which are the remaining clauses.
-_Instruction = tuple[Condition, Statement, Position, int]
+# One clause of an `if` command, or a plain command under `always_true`, with its line and column.
+# The last item is the number of the remaining clauses, which are skipped after the statement.
+_Instruction = tuple[Condition, Statement, int, int, int]
 
 # The compiler itself implements the control commands that depend on their position in a block.
 _CONTROL_COMMANDS: Final[Mapping[str, Definition[Statement]]] = {
@@ -42,15 +43,21 @@ class Compiler:
     """The state of the compilation of one script.
 
     `extensions` are those that the script may require. The one with the empty capability is the
-    base language, which is always enabled.
+    base language, which is always enabled. `pause` is called between small pieces of work.
     """
 
     def __init__(
-        self, script_name: str, extensions: Sequence[Extension], limits: Limits = DEFAULT_LIMITS
+        self,
+        script_name: str,
+        extensions: Sequence[Extension],
+        limits: Limits = DEFAULT_LIMITS,
+        pause: Callable[[], object] = lambda: None,
     ) -> None:
         self.script_name = script_name
         self.limits = limits
+        self.pause = pause
         self.scope = Scope()
+        self.value_sources: dict[str, ValueSource] = {}
         # The commands whose blocks are being compiled, from the outermost to the innermost.
         self.enclosing: list[Call] = []
         self.includes: list[Include] = []
@@ -151,10 +158,10 @@ class Compiler:
                     self._add_error(error, node.position)
                     continue
                 if condition is not always_false:
-                    clauses.append((condition, statement, node.position))
+                    clauses.append((condition, statement, *node.position))
                 is_reachable = is_reachable and condition is not always_true
             instructions += [(*clause, len(clauses) - i) for i, clause in enumerate(clauses, 1)]
-        return _build_block(tuple(instructions), self.script_name)
+        return _Block(tuple(instructions), self.script_name)
 
     def _compile_clause(
         self, node: CommandNode, first: CommandNode, is_reachable: bool
@@ -181,6 +188,7 @@ class Compiler:
     def _compile_call(
         self, node: CommandNode, definitions: Mapping[str, Definition[_Closure]], role: str
     ) -> _Closure:
+        self.pause()
         try:
             definition = definitions.get(node.name) or self._raise_unknown(node, role)
             return definition.compile(Call(self, node, definition))
@@ -234,26 +242,28 @@ def _group_clauses(nodes: list[CommandNode]) -> list[list[CommandNode]]:
     return groups
 
 
-def _build_block(instructions: tuple[_Instruction, ...], script_name: str) -> Statement:
-    # A block is one flat loop, so that a rule which does not match costs a single Python call.
-    steps = len(instructions)
+class _Block:
+    """A compiled list of commands, which retains fewer objects than a closure would."""
 
-    def execute_block(runtime: Runtime) -> None:
-        skipped = 0
-        position = None
+    __slots__ = ("_instructions", "_script_name")
+
+    def __init__(self, instructions: tuple[_Instruction, ...], script_name: str) -> None:
+        self._instructions, self._script_name = instructions, script_name
+
+    def __call__(self, runtime: Runtime) -> None:
+        # A block is one flat loop, so that a rule which does not match needs no call of its own.
+        skipped = line = column = 0
         try:
-            for condition, statement, position, later_clauses in instructions:  # noqa: B007
+            for condition, statement, line, column, later_clauses in self._instructions:  # noqa: B007
                 if skipped:
                     skipped -= 1
                 elif condition(runtime):
                     statement(runtime)
                     skipped = later_clauses
         except ScriptError as error:
-            error.locate(script_name, position)
+            error.locate(self._script_name, Position(line, column))
             raise
         finally:
             # The commands are counted even if `break` or `return` ends the block. The limit is
             # checked by the next `charge`, which every loop and every `include` calls.
-            runtime.steps += steps
-
-    return execute_block
+            runtime.steps += len(self._instructions)

@@ -52,6 +52,10 @@ class Context:
     environment: Mapping[str, str] = field(default_factory=dict)
     # The mailbox in which `keep` and the implicit keep store the message.
     default_mailbox: str = "INBOX"
+    # The flags that imap4flags starts with, which are those of a message that is already stored.
+    initial_flags: tuple[str, ...] = field(default=(), kw_only=True)
+    # The part of the CPU limit that the caller has already spent, for example on compiling.
+    used_cpu_time_s: float = field(default=0.0, kw_only=True)
     settings: Settings = field(default_factory=Settings)
     limits: Limits = DEFAULT_LIMITS
 

@@ -115,7 +115,7 @@ def _compile_field_test(
 
     if names.constant is None:
         return lambda runtime: matcher.test(runtime, load(runtime))
-    return matcher.compile_cached_test(f"{source} {names.constant!r}", load)
+    return matcher.compile_cached_test(call, f"{source} {names.constant!r}", load)
 
 
 def _compile_names(call: Call) -> Value[tuple[str, ...]]:

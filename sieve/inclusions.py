@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mailraft.sieve.errors import LimitExceededError, Position, ScriptError, quote
-from mailraft.sieve.limits import DEFAULT_LIMITS, Limits
+from mailraft.sieve.limits import DEFAULT_LIMITS, INCLUDED_MAX_BYTES, Limits
 
 if TYPE_CHECKING:
     from mailraft.sieve.runtime import Script
 
 ScriptLoader = Callable[[str, bool], "Script | None"]
+
+INCLUDED_TOO_LARGE: Final = (
+    f"the script and those that it includes have more than {INCLUDED_MAX_BYTES} bytes in total"
+)
 
 
 class Include(NamedTuple):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 
 from mailraft.sieve.actions import Action
 from mailraft.sieve.compiler import Compiler
@@ -37,11 +37,13 @@ def compile_script(
     *,
     limits: Limits = DEFAULT_LIMITS,
     extensions: Sequence[Extension] = EXTENSIONS,
+    pause: Callable[[], object] = lambda: None,
 ) -> Script:
     """Compile a script, or raise a ScriptError. Errors mention the name, if there is one.
 
     The time is linear in the size of the script, and reaches seconds for the largest. A server
-    should therefore call this function in a worker thread, which is safe.
+    should therefore call this function in a worker thread, which is safe. `pause` is called very
+    often, and lets that thread give way to others or end with an exception.
     """
     octets = source if isinstance(source, bytes) else to_octets(source)
     try:
@@ -50,11 +52,12 @@ def compile_script(
                 f"the script is larger than {limits.max_script_bytes} bytes", Position(1, 1)
             )
         # Some editors start a UTF-8 file with a byte order mark.
-        nodes = parse(from_octets(octets).removeprefix("\ufeff"))
-        return Compiler(name, extensions, limits).compile_script(nodes)
+        nodes = parse(from_octets(octets).removeprefix("\ufeff"), pause)
+        script = Compiler(name, extensions, limits, pause).compile_script(nodes)
     except ScriptError as error:
         error.locate(name)
         raise
+    return replace(script, size_bytes=len(octets))
 
 
 def run(scripts: Iterable[Script], message: Message, context: Context) -> Result:

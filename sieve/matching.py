@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
-from mailraft.sieve import match_types
 from mailraft.sieve.call import Call
 from mailraft.sieve.comparators import ASCII_CASEMAP, COMPARATORS, OCTET, Comparator
+from mailraft.sieve.compared_values import ComparedValues, Loader, ValueSource, weigh
 from mailraft.sieve.definitions import Kind, Parameter, Tag
 from mailraft.sieve.errors import LimitExceededError, UnknownNameError, quote
 from mailraft.sieve.limits import REGEX_INSTRUCTIONS_MAX, WILDCARDS_MAX
-from mailraft.sieve.match_types import RELATIONS, Predicate
+from mailraft.sieve.match_types import RELATIONS, get_comparison
 from mailraft.sieve.posix_regex import compile_regex
 from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, Runtime
 from mailraft.sieve.values import Value
@@ -28,14 +28,12 @@ MATCH_TAGS: Final = (
 )
 KEYS: Final = Parameter("keys", Kind.STRING_LIST)
 
-# These two limits bound the memory of the canonical forms that are cached for one message.
-_CACHE_ENTRIES_MAX: Final = 256
-_CACHE_ENTRY_MAX_STEPS: Final = 128
 # One substring search can take milliseconds, so the CPU limit is checked between batches of keys.
 _KEYS_PER_BATCH: Final = 8
-
-# The predicate for some consecutive keys, and the number of times that it scans each value.
-_Batch = tuple[Predicate, int]
+# Adding a key to an automaton costs about as much as comparing it with values of this many steps.
+_SHORT_VALUES_MAX_STEPS: Final = 32
+# Up to this cost, the keys of all tests of some values are compared with them one after another.
+_DIRECT_SEARCH_MAX_STEPS: Final = 20_000
 
 
 class Matcher:
@@ -45,6 +43,10 @@ class Matcher:
     successful `:matches` or `:regex` leaves the match variables as they are.
     """
 
+    # A script can have tens of thousands of tests, and every object that one of them retains
+    # lengthens the pauses of the garbage collector.
+    __slots__ = ("_comparison", "_constant_keys", "_source", "_variable_keys", "is_count")
+
     def __init__(
         self,
         call: Call,
@@ -53,23 +55,19 @@ class Matcher:
         sets_match_variables: bool = True,
         default_comparator: Comparator = ASCII_CASEMAP,
     ) -> None:
-        self._match_type = call.choice(MATCH_TYPE, ":is")
-        self.is_count = self._match_type == ":count"
-        self._comparator = _find_comparator(call, self._match_type, default_comparator)
-        self._relation = _find_relation(call, self._match_type)
-        self._captures = sets_match_variables and call.compiler.is_enabled("variables")
-        self._fold = self._comparator.fold
-        if self._match_type == ":matches" and self._comparator.characters is not None:
-            self._fold = self._comparator.characters.fold
-        elif self._match_type == ":regex":
-            self._fold = str
-        self._keys = call.strings(KEYS.name) if keys is None else keys
-        constant = self._keys.constant
-        if constant is not None and self._match_type == ":regex":
-            _check_regexes(call, constant, self._comparator is ASCII_CASEMAP)
-        if constant is not None and self._match_type == ":matches":
-            call.compiler.wildcards = _count_wildcards(constant, call.compiler.wildcards)
-        self._prepared = None if constant is None else self._prepare(constant)
+        match_type = call.choice(MATCH_TYPE, ":is")
+        self.is_count = match_type == ":count"
+        self._comparison = get_comparison(
+            match_type,
+            _find_comparator(call, match_type, default_comparator),
+            _find_relation(call, match_type),
+            sets_match_variables and call.compiler.is_enabled("variables"),
+        )
+        keys = call.strings(KEYS.name) if keys is None else keys
+        self._source: ValueSource | None = None
+        self._variable_keys = keys if keys.constant is None else None
+        # These are a frozenset for `:is`, and otherwise a tuple of what the comparison prepares.
+        self._constant_keys: Any = self._compile_keys(call, keys.constant or ())
 
     def test(self, runtime: Runtime, values: Iterable[str]) -> bool:
         """Return whether any value matches, or for `:count` whether the number of values does."""
@@ -77,92 +75,83 @@ class Matcher:
             count = sum(1 for _ in values)
             runtime.charge(count)
             values = (str(count),)
-        batches = self._prepared or self._prepare_variable_keys(runtime)
-        for value in values:
-            runtime.charge(self._weigh(value))
-            if _test_value(runtime, batches, value, self._fold(value)):
-                return True
-        return False
+        return self._compare(runtime, ComparedValues(runtime, self._comparison, values))
 
     def compile_cached_test(
-        self, source: str, load: Callable[[Runtime], Sequence[str]]
+        self, call: Call, source_name: str, load: Loader, *, reads_body: bool = False
     ) -> Condition:
-        """Return a test that shares the canonical forms of its values with similar tests.
+        """Return a test that shares its values, and the search for its keys, with similar tests.
 
-        `load` must depend only on the message and the context, and `source` must identify it.
+        `load` must depend only on the message and the context, and `source_name` must identify it.
+        With `reads_body`, it must not depend on the header.
         """
-        if self._prepared is None or self.is_count:
+        if self.is_count:
             return lambda runtime: self.test(runtime, load(runtime))
-        batches = self._prepared
-        (predicate, passes), *later_batches = batches
-        fold = self._fold
-        cache_key = f"{fold.__name__} {source}"
+        name = f"{self._comparison.fold.__name__} {source_name}"
+        sources = call.compiler.value_sources
+        self._source = source = sources.setdefault(name, ValueSource(name, load, reads_body))
+        if self._comparison.list_clauses is not None:
+            source.add_keys(self._comparison, self._constant_keys)
+        return self._test_cached
 
-        def test_cached(runtime: Runtime) -> bool:
-            entry = runtime.message_cache.get(cache_key)
-            if entry is None:
-                values = load(runtime)
-                steps = sum(map(self._weigh, values)) or 1
-                if (
-                    steps > _CACHE_ENTRY_MAX_STEPS
-                    or len(runtime.message_cache) >= _CACHE_ENTRIES_MAX
-                ):
-                    runtime.charge(len(values))
-                    return self.test(runtime, values)
-                entry = runtime.message_cache[cache_key] = values, [*map(fold, values)], steps
-            values, folded_values, steps = entry
-            if later_batches:
-                pairs = zip(values, folded_values, strict=True)
-                return any(_test_value(runtime, batches, *pair) for pair in pairs)
-            runtime.charge(steps * passes)
-            return predicate(runtime, values, folded_values)
+    def _test_cached(self, runtime: Runtime) -> bool:
+        assert self._source is not None
+        return self._compare(runtime, self._source.get_values(runtime, self._comparison))
 
-        return test_cached
+    def _compare(self, runtime: Runtime, values: ComparedValues) -> bool:
+        comparison, keys = self._comparison, self._constant_keys
+        if self._variable_keys is not None:
+            keys = self._expand_keys(runtime, self._variable_keys.get(runtime))
+        if comparison.match_type == ":is":
+            return values.has_any(runtime, keys)
+        if values.steps <= _SHORT_VALUES_MAX_STEPS:
+            if len(keys) <= _KEYS_PER_BATCH:
+                runtime.charge(values.steps * len(keys))
+                return comparison.predicate(runtime, keys, values.values, values.folded)
+        elif self._is_search_expensive(values, keys):
+            keys = values.select_keys(runtime, comparison, keys, self._source)
+            if comparison.match_type == ":contains" and any(map(values.is_known_substring, keys)):
+                return True
+        # The first value that matches sets the match variables, whichever key it matches.
+        for value, folded in zip(values.values, values.folded, strict=True) if keys else ():
+            steps = 1 + len(value) // CHARS_PER_STEP
+            for start in range(0, len(keys), _KEYS_PER_BATCH):
+                batch = keys[start : start + _KEYS_PER_BATCH]
+                runtime.charge(steps * len(batch))
+                if comparison.predicate(runtime, batch, (value,), (folded,)):
+                    return True
+        return False
 
-    def _weigh(self, text: str) -> int:
-        """Return the steps that it takes to fold a string."""
-        cost = 1 if text.isascii() else self._comparator.non_ascii_cost
-        return 1 + len(text) * cost // CHARS_PER_STEP
+    def _is_search_expensive(self, values: ComparedValues, keys: Sequence[Any]) -> bool:
+        if self._comparison.list_clauses is None:
+            return False
+        count = max(len(keys), self._source.key_count if self._source else 0)
+        # A single regular expression can be a long list of alternatives.
+        is_regex = self._comparison.match_type == ":regex"
+        return is_regex or values.steps * count > _DIRECT_SEARCH_MAX_STEPS
 
-    def _prepare_variable_keys(self, runtime: Runtime) -> list[_Batch]:
-        keys = self._keys.get(runtime)
-        is_pattern = self._match_type in (":matches", ":regex")
-        runtime.charge(sum(map(len if is_pattern else self._weigh, keys)))
-        if self._match_type == ":matches":
+    def _compile_keys(self, call: Call, keys: tuple[str, ...]) -> Any:
+        if self._comparison.match_type == ":matches":
+            call.compiler.wildcards = _count_wildcards(keys, call.compiler.wildcards)
+        prepared = []
+        for key in keys:
+            call.compiler.pause()
+            if self._comparison.match_type == ":regex":
+                _check_regex(call, key, self._comparison.comparator is ASCII_CASEMAP)
+            prepared.append(self._comparison.prepare(key))
+        return frozenset(prepared) if self._comparison.match_type == ":is" else tuple(prepared)
+
+    def _expand_keys(self, runtime: Runtime, keys: tuple[str, ...]) -> Any:
+        comparison = self._comparison
+        is_pattern = comparison.match_type in (":matches", ":regex")
+        runtime.charge(sum(len(key) if is_pattern else weigh(comparison, key) for key in keys))
+        if comparison.match_type == ":matches":
             _count_wildcards(keys)
-        return self._prepare(keys)
-
-    def _prepare(self, keys: tuple[str, ...]) -> list[_Batch]:
-        """Return at least one batch. `:is` looks up a value in a set, so it needs only one."""
-        if self._match_type == ":is" or not keys:
-            return [self._prepare_batch(keys)]
-        starts = range(0, len(keys), _KEYS_PER_BATCH)
-        return [self._prepare_batch(keys[start : start + _KEYS_PER_BATCH]) for start in starts]
-
-    def _prepare_batch(self, keys: tuple[str, ...]) -> _Batch:
-        folded_keys = [self._fold(key) for key in keys]
-        characters = self._comparator.characters
-        if self._match_type == ":is":
-            return match_types.prepare_is(folded_keys), 1
-        if self._match_type == ":contains":
-            predicate = match_types.prepare_contains(folded_keys)
-        elif self._match_type == ":matches" and characters is not None:
-            predicate = match_types.prepare_matches(folded_keys, characters, self._captures)
-        elif self._match_type == ":regex":
-            ignores_case = self._comparator is ASCII_CASEMAP
-            predicate = match_types.prepare_regex(keys, ignores_case, self._captures)
-        else:
-            predicate = match_types.prepare_relation(folded_keys, self._relation)
-        return predicate, len(keys)
-
-
-def _test_value(runtime: Runtime, batches: Sequence[_Batch], value: str, folded: str) -> bool:
-    steps, values, folded_values = 1 + len(value) // CHARS_PER_STEP, (value,), (folded,)
-    for predicate, passes in batches:
-        runtime.charge(steps * passes)
-        if predicate(runtime, values, folded_values):
-            return True
-    return False
+        if comparison.match_type == ":regex":
+            # An expression is compiled only if it is reached, so its literals are not known yet.
+            return tuple((key, ()) for key in keys)
+        prepared = map(comparison.prepare, keys)
+        return frozenset(prepared) if comparison.match_type == ":is" else tuple(prepared)
 
 
 def _find_comparator(call: Call, match_type: str, default: Comparator) -> Comparator:
@@ -198,10 +187,9 @@ def _count_wildcards(patterns: Sequence[str], earlier_count: int = 0) -> int:
     return count
 
 
-def _check_regexes(call: Call, patterns: Sequence[str], ignores_case: bool) -> None:
+def _check_regex(call: Call, pattern: str, ignores_case: bool) -> None:
     compiler = call.compiler
-    for pattern in patterns:
-        if compiler.regex_instructions <= REGEX_INSTRUCTIONS_MAX:
-            compiler.regex_instructions += compile_regex(pattern, ignores_case).instructions
-        if compiler.regex_instructions > REGEX_INSTRUCTIONS_MAX:
-            raise LimitExceededError("the regular expressions of the script are too large in total")
+    if compiler.regex_instructions <= REGEX_INSTRUCTIONS_MAX:
+        compiler.regex_instructions += compile_regex(pattern, ignores_case).instructions
+    if compiler.regex_instructions > REGEX_INSTRUCTIONS_MAX:
+        raise LimitExceededError("the regular expressions of the script are too large in total")

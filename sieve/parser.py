@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from mailraft.sieve.errors import LimitExceededError, ScriptError, quote
 from mailraft.sieve.lexer import Token, tokenize
 from mailraft.sieve.limits import ARGUMENTS_MAX, NESTING_MAX_DEPTH
@@ -14,13 +16,17 @@ from mailraft.sieve.syntax import (
 )
 
 
-def parse(source: str) -> list[CommandNode]:
-    """Return the top-level commands of a script, or raise its first syntax error."""
-    return _Parser(source).parse_commands(depth=0, closing="end")
+def parse(source: str, pause: Callable[[], object] = lambda: None) -> list[CommandNode]:
+    """Return the top-level commands of a script, or raise its first syntax error.
+
+    `pause` is called after each token.
+    """
+    return _Parser(source, pause).parse_commands(depth=0, closing="end")
 
 
 class _Parser:
-    def __init__(self, source: str) -> None:
+    def __init__(self, source: str, pause: Callable[[], object]) -> None:
+        self._pause = pause
         self._tokens = tokenize(source)
         self._next = next(self._tokens)
 
@@ -79,6 +85,7 @@ class _Parser:
         return StringsNode(values, True, position)
 
     def _advance(self) -> Token:
+        self._pause()
         token, self._next = self._next, next(self._tokens)
         return token
 

@@ -10,6 +10,7 @@ from mailraft.sieve.action_list import ActionList
 from mailraft.sieve.errors import LimitExceededError
 
 if TYPE_CHECKING:
+    from mailraft.sieve.compared_values import ComparedValues
     from mailraft.sieve.context import Context
     from mailraft.sieve.inclusions import Include
     from mailraft.sieve.message import Message
@@ -34,6 +35,7 @@ class Script:
     capabilities: frozenset[str]
     warnings: tuple[str, ...] = ()
     includes: tuple[Include, ...] = ()
+    size_bytes: int = 0  # This is the size of the source.
 
 
 class StopExecution(Exception):
@@ -53,9 +55,11 @@ class Runtime:
         self.message = message
         # The values that tests have derived from `message`, under keys of their own choice.
         self.message_cache: dict[Hashable, Any] = {}
+        # The values that were derived from the body alone outlast header edits.
+        self.body_cache: dict[str, ComparedValues] = {}
         self.actions = ActionList(context.limits, context.default_mailbox)
         # The internal variable of imap4flags. As in Pigeonhole, later scripts inherit it.
-        self.flags: tuple[str, ...] = ()
+        self.flags = context.initial_flags
         self.top_level_script: Script | None = None
         # The state of each extension, under its capability. It lasts for one top-level script.
         self.extension_state: dict[str, Any] = {}
@@ -64,7 +68,8 @@ class Runtime:
         self.match_values: Sequence[str] = ()
         self.steps = 0
         self._next_check = min(_STEPS_PER_CLOCK_CHECK, context.limits.max_steps)
-        self._cpu_deadline_s = context.cpu_clock() + context.limits.max_cpu_time_s
+        remaining_s = context.limits.max_cpu_time_s - context.used_cpu_time_s
+        self._cpu_deadline_s = context.cpu_clock() + remaining_s
 
     def charge(self, steps: int) -> None:
         """Count work against the limits on steps and CPU time.
@@ -73,12 +78,12 @@ class Runtime:
         """
         self.steps += steps
         if self.steps > self._next_check:
-            self._check_limits()
+            self.check_limits()
             if steps > _SLOW_OPERATION_STEPS:
                 self.context.before_slow_operation()
 
     def replace_message(self, message: Message) -> None:
-        """Make later tests and actions use an edited copy of the message."""
+        """Make later tests and actions use a copy of the message with an edited header."""
         self.message = message
         self.message_cache.clear()
 
@@ -110,7 +115,8 @@ class Runtime:
         finally:
             self.variables, self.match_values = saved
 
-    def _check_limits(self) -> None:
+    def check_limits(self) -> None:
+        """Raise an error if the steps or the CPU time exceed their limit."""
         limits = self.context.limits
         if self.steps > limits.max_steps:
             raise LimitExceededError(f"the limit of {limits.max_steps} steps is exceeded")

@@ -97,6 +97,10 @@ class WildcardPattern:
         starts.append(end)
         return starts
 
+    def list_literals(self) -> list[str]:
+        """Return the strings between the wildcards, all of which a matching text contains."""
+        return [literal for segment in self._segments for _, literal in segment.literals]
+
     def locate_wildcards(self, starts: list[int]) -> list[tuple[int, int]]:
         """Return the span that each wildcard matched, given the result of `match`."""
         spans = []

@@ -9,7 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from mailraft.accounts.scripts.script_errors import InvalidScriptError, ScriptTooLargeError
+from mailraft.accounts.scripts.script_errors import (
+    InvalidScriptError,
+    ScriptQuotaError,
+    ScriptTooLargeError,
+)
 from mailraft.client import errors
 from mailraft.sieve import (
     DEFAULT_LIMITS,
@@ -18,6 +22,8 @@ from mailraft.sieve import (
     check_includes,
     compile_script,
 )
+from mailraft.sieve.inclusions import INCLUDED_TOO_LARGE
+from mailraft.sieve.limits import INCLUDED_MAX_BYTES
 
 SCRIPT_MAX_BYTES: Final = DEFAULT_LIMITS.max_script_bytes
 COMPILE_TIMEOUT_S: Final = 60.0  # This includes the wait for a thread.
@@ -115,20 +121,23 @@ async def validate_active_script(
 
     `read_script` returns another script of the account, or None if it does not exist. Global
     scripts are assumed to be valid, because only a gateway has them. Returns the extensions that
-    the scripts use, or raises InvalidScriptError.
+    the scripts use, or raises InvalidScriptError or ScriptQuotaError.
     """
     active = await compile_in_thread(source, name)
     if not active.includes:
         return active.capabilities
     empty = compile_script("")
     scripts: dict[str, Script | None] = {name: active}
-    unvisited = [active]
+    unvisited, size_bytes = [active], len(source)
     while unvisited:
         for include in unvisited.pop().includes:
             if include.is_global or include.name in scripts:
                 continue
             scripts[include.name] = None
             if (included := await read_script(include.name)) is not None:
+                size_bytes += len(included)
+                if size_bytes > INCLUDED_MAX_BYTES:
+                    raise ScriptQuotaError(INCLUDED_TOO_LARGE)
                 # The compiled commands of all scripts together could take hundreds of megabytes.
                 script = replace(await compile_in_thread(included, include.name), body=empty.body)
                 scripts[include.name] = script

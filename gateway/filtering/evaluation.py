@@ -13,10 +13,11 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.filtering.mailboxes import INBOX, AccountMailboxes, MailboxCache, MailboxRef
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.scheduler import Clock, MessageViews, ScriptScheduler
-from mailraft.gateway.filtering.script_cache import ScriptCache
+from mailraft.gateway.filtering.script_cache import CompileBudget, ScriptCache
 from mailraft.sieve import (
     Context,
     Envelope,
+    LimitExceededError,
     MailboxInfo,
     Message,
     Result,
@@ -25,6 +26,8 @@ from mailraft.sieve import (
     Store,
     run,
 )
+from mailraft.sieve.inclusions import INCLUDED_TOO_LARGE
+from mailraft.sieve.limits import INCLUDED_MAX_BYTES
 
 T = TypeVar("T")
 
@@ -62,7 +65,11 @@ class _MissingDataError(Exception):
 
 
 class Evaluation:
-    """The evaluation of the global and the personal scripts for one message and one recipient."""
+    """The evaluation of the global and the personal scripts for one message and one recipient.
+
+    `stored_flags` is None unless the message is already stored. Such a message has passed the
+    global scripts, and is not a duplicate of its own delivery.
+    """
 
     def __init__(
         self,
@@ -71,6 +78,8 @@ class Evaluation:
         views: MessageViews,
         sender: str,
         recipient: FilterRecipient,
+        *,
+        stored_flags: tuple[str, ...] | None = None,
     ) -> None:
         self._account = account = recipient.local.account
         self.client = client.for_incarnation(account.account_id, account.incarnation)
@@ -82,13 +91,28 @@ class Evaluation:
         self._resources, self._views = resources, views
         self._sender, self._recipient = sender, recipient
         self._global_scripts = resources.options.global_scripts.current
+        self._stored_flags = stored_flags
+        if stored_flags is not None:
+            self._global_scripts = self._global_scripts._replace(before=(), after=())
+        self._budget = CompileBudget(resources.options.limits.max_cpu_time_s)
+        self._has_loaded_active = False
+        # These are the sizes of the personal scripts that the current run has used, by name.
+        self._used_bytes: dict[str, int] = {}
         self._personal: dict[str, Script | None] | None = None
         self._abandoned_cpu_time_s = 0.0
 
     async def run(self, user_script: Script | None = None) -> Result:
         """Return the actions of all scripts. `user_script` takes the place of the active script."""
         resources, account = self._resources, self._account
-        self.user_script = user_script or await resources.scripts.load_active(self.client, account)
+        if user_script is not None:
+            self.user_script = user_script
+        elif (
+            not self._has_loaded_active
+        ):  # A delivery that is planned again must not compile again.
+            self.user_script = await resources.scripts.load_active(
+                self.client, account, self._budget
+            )
+            self._has_loaded_active = True
         self._abandoned_cpu_time_s = 0.0
         for _ in range(LOOKUPS_MAX + 1):
             try:
@@ -112,6 +136,7 @@ class Evaluation:
     def _run_once(self, message: Message, clock: Clock) -> Result:
         options, local = self._resources.options, self._recipient.local
         own = () if self.user_script is None else (self.user_script,)
+        self._used_bytes = {script.name: script.size_bytes for script in own}
         context = Context(
             Envelope(self._sender, local.original_address, user=self._account.account_id),
             self.time_s,
@@ -124,6 +149,8 @@ class Evaluation:
             self._recipient.default_mailbox.path,
             options.settings,
             options.limits,
+            initial_flags=self._stored_flags or (),
+            used_cpu_time_s=self._budget.used_cpu_time_s,
             load_script=self._get_script,
             list_mailboxes=self._get_mailboxes,
             is_duplicate=self._is_duplicate,
@@ -147,7 +174,11 @@ class Evaluation:
             return self.user_script
         if self._personal is None or name not in self._personal:
             raise _MissingDataError(lambda: self._fetch_script(name))
-        return self._personal[name]
+        script = self._personal[name]
+        self._used_bytes[name] = script.size_bytes if script else 0
+        if sum(self._used_bytes.values()) > INCLUDED_MAX_BYTES:
+            raise LimitExceededError(INCLUDED_TOO_LARGE)
+        return script
 
     def _get_mailboxes(self) -> Sequence[MailboxInfo]:
         if self.mailboxes.listing is None:
@@ -155,6 +186,8 @@ class Evaluation:
         return self.mailboxes.listing
 
     def _is_duplicate(self, key: str) -> bool:
+        if self._stored_flags is not None:
+            return False
         found = self.memory.peek(DUPLICATE, key)
         if found is None:
             raise _MissingDataError(lambda: self.memory.contains(DUPLICATE, key))
@@ -165,4 +198,7 @@ class Evaluation:
         if self._personal is None:
             self._personal = cache.get_cached(self._account)
         if name not in self._personal:
-            self._personal[name] = await cache.load(self.client, self._account, name)
+            max_bytes = INCLUDED_MAX_BYTES - sum(self._used_bytes.values())
+            self._personal[name] = await cache.load(
+                self.client, self._account, name, self._budget, max_bytes
+            )

@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -61,6 +62,8 @@ class ScriptScheduler:
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(WORKERS_MAX, "sieve")
+        self._background = ThreadPoolExecutor(1, "sieve-background")
+        self._background_lock = asyncio.Lock()
         self._account_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         # These accounts skip the attempt on the event loop until one of their runs is cheap again.
         self._expensive: LRUCache[str, bool] = LRUCache(EXPENSIVE_ACCOUNTS_MAX)
@@ -69,6 +72,7 @@ class ScriptScheduler:
     def close(self) -> None:
         """Let the worker threads end."""
         self._executor.shutdown(wait=False, cancel_futures=True)
+        self._background.shutdown(wait=False, cancel_futures=True)
 
     async def run(
         self, account_id: str, views: MessageViews, work: Callable[[Message, Clock], T]
@@ -95,23 +99,33 @@ class ScriptScheduler:
 
         Raises OverloadedError if that takes too long, so that the delivery is deferred.
         """
-        try:
-            async with asyncio.timeout(WORKER_TIMEOUT_S):
-                return await self._submit(account_id, work)
-        except TimeoutError:
-            raise errors.OverloadedError("a Sieve script has waited too long to run") from None
+        lock = self._account_locks.setdefault(account_id, asyncio.Lock())
+        async with limit_wait(), lock:
+            return await self._submit(self._executor, work)
 
-    async def _submit(self, account_id: str, work: Callable[[Clock], T]) -> T:
+    async def run_in_background(self, work: Callable[[Clock], T]) -> T:
+        """Call `work` in the one thread for jobs that take seconds, which occupy no worker.
+
+        Raises OverloadedError if it does not start in time. After that, it has no time limit,
+        because a job that was abandoned would only start again for the next message.
+        """
+        async with limit_wait():
+            await self._background_lock.acquire()
+        try:
+            return await self._submit(self._background, work)
+        finally:
+            self._background_lock.release()
+
+    async def _submit(self, executor: ThreadPoolExecutor, work: Callable[[Clock], T]) -> T:
         cancelled = threading.Event()
-        async with self._account_locks.setdefault(account_id, asyncio.Lock()):
-            self._jobs += 1
-            try:
-                return await asyncio.get_running_loop().run_in_executor(
-                    self._executor, lambda: work(self._make_worker_clock(cancelled))
-                )
-            finally:
-                self._jobs -= 1
-                cancelled.set()
+        self._jobs += 1
+        try:
+            return await asyncio.get_running_loop().run_in_executor(
+                executor, lambda: work(self._make_worker_clock(cancelled))
+            )
+        finally:
+            self._jobs -= 1
+            cancelled.set()
 
     def _make_worker_clock(self, cancelled: threading.Event) -> Clock:
         slice_start_s = time.thread_time()
@@ -128,6 +142,16 @@ class ScriptScheduler:
             return now_s
 
         return read_clock
+
+
+@asynccontextmanager
+async def limit_wait() -> AsyncIterator[None]:
+    """Raise OverloadedError if a block takes too long, so that the delivery is deferred."""
+    try:
+        async with asyncio.timeout(WORKER_TIMEOUT_S):
+            yield
+    except TimeoutError:
+        raise errors.OverloadedError("a Sieve script has waited too long to run") from None
 
 
 def _make_inline_clock() -> Clock:

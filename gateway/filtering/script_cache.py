@@ -2,22 +2,29 @@
 
 The account that RCPT reads has the etags of the collections that hold its scripts. The cache is
 used only while those are unchanged, so it never hides a script that was saved before the RCPT.
+
+A large script takes longer to compile than the CPU limit of a message allows, so its first
+compilation is exempt from that limit. If the script is evicted and soon needed again, compiling it
+counts. A cache that is too small therefore cannot make every message cost seconds.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
+import time
 from dataclasses import dataclass, field
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from cachetools import LRUCache
 
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_MAX, SCRIPTS_PREFIX
 from mailraft.client import AsyncClient, Consistency, errors
-from mailraft.gateway.filtering.scheduler import ScriptScheduler
+from mailraft.gateway.filtering.scheduler import Clock, ScriptScheduler, limit_wait
 from mailraft.sieve import Script, ScriptError, compile_script
 from mailraft.sieve.errors import Position
+from mailraft.sieve.inclusions import INCLUDED_TOO_LARGE
 from mailraft.v1 import account_pb2
 
 SCRIPTS_COLLECTION: Final = SCRIPTS_PREFIX.removesuffix("/")
@@ -28,7 +35,16 @@ CACHE_BYTES: Final = 256 * 1024 * 1024
 COMPILED_SIZE_FACTOR: Final = 70
 SCRIPT_OVERHEAD_BYTES: Final = 2_048
 INLINE_COMPILE_MAX_BYTES: Final = 512
+# A larger script can take longer to compile than any script may run, so it gets no worker.
+WORKER_COMPILE_MAX_BYTES: Final = 128 * 1024
+# The compilations of one script that are exempt from the CPU limit take this share of the time.
+EXEMPT_TIME_SHARE: Final = 0.01
 READ_ATTEMPTS_MAX: Final = 8
+_PAUSES_PER_CLOCK_READING: Final = 32
+_TOO_EXPENSIVE: Final = (
+    "compiling the script again would exceed the limit on CPU time; the gateway's cache is too "
+    "small to retain it (the setting sieve_cache_bytes)"
+)
 
 # The name of a script and the hash of its source. Accounts with the same script share one entry.
 _ScriptKey = tuple[str, bytes]
@@ -41,6 +57,21 @@ class _AccountEntry:
     etags: tuple[str, str]
     active: str
     keys: dict[str, _ScriptKey | None] = field(default_factory=dict)
+
+
+class _Compilation(NamedTuple):
+    """The cost of compiling a script, and the monotonic time from which it is exempt again."""
+
+    cpu_time_s: float
+    next_exempt_s: float
+
+
+@dataclass(slots=True)
+class CompileBudget:
+    """The CPU limit of one recipient of a message, and how much of it compiling has used."""
+
+    max_cpu_time_s: float
+    used_cpu_time_s: float = 0.0
 
 
 def has_scripts(account: account_pb2.Account) -> bool:
@@ -61,8 +92,11 @@ class ScriptCache:
             capacity_bytes, lambda entry: entry[1]
         )
         self._compiling: dict[_ScriptKey, asyncio.Task[Script]] = {}
+        self._compilations: LRUCache[_ScriptKey, _Compilation] = LRUCache(ACCOUNTS_MAX)
 
-    async def load_active(self, client: AsyncClient, account: account_pb2.Account) -> Script | None:
+    async def load_active(
+        self, client: AsyncClient, account: account_pb2.Account, budget: CompileBudget
+    ) -> Script | None:
         """Return the active script of an account, or None if it has none."""
         if not has_scripts(account):
             return None
@@ -74,13 +108,14 @@ class ScriptCache:
             if script := self._find_compiled(entry, entry.active):
                 return script
         name, source = await _read_active(client, account.account_id, entry.active if entry else "")
-        entry = self._accounts[cache_key] = _AccountEntry(etags, name)
+        if entry is None or (entry.etags, entry.active) != (etags, name):
+            entry = self._accounts[cache_key] = _AccountEntry(etags, name)
         if not name:
             return None
         if source is None:  # Only another client of the API can leave the documents in this state.
             return _make_failing_script(name, ScriptError("the active script does not exist"))
         entry.keys[name] = key = name, hashlib.sha256(source).digest()
-        return await self._compile(account.account_id, key, source)
+        return await self._compile(account.account_id, key, source, budget)
 
     def get_cached(self, account: account_pb2.Account) -> dict[str, Script | None]:
         """Return the cached scripts of an account by name. None marks a missing script."""
@@ -91,9 +126,17 @@ class ScriptCache:
         return {name: each for name, each in scripts.items() if each or entry.keys[name] is None}
 
     async def load(
-        self, client: AsyncClient, account: account_pb2.Account, name: str
+        self,
+        client: AsyncClient,
+        account: account_pb2.Account,
+        name: str,
+        budget: CompileBudget,
+        max_bytes: int,
     ) -> Script | None:
-        """Read a script for `include :personal`. Return None if it does not exist."""
+        """Read a script for `include :personal`. Return None if it does not exist.
+
+        A script of more than `max_bytes` is not compiled, and fails when it runs.
+        """
         if not has_scripts(account):
             return None
         entry = self._get_current_entry(account)
@@ -109,7 +152,9 @@ class ScriptCache:
             entry.keys[name] = key
         if document is None or key is None:
             return None
-        return await self._compile(account.account_id, key, document.content)
+        if len(document.content) > max_bytes:
+            return _make_failing_script(name, ScriptError(INCLUDED_TOO_LARGE), document.content)
+        return await self._compile(account.account_id, key, document.content, budget)
 
     def _get_current_entry(self, account: account_pb2.Account) -> _AccountEntry | None:
         entry = self._accounts.get((account.account_id, account.incarnation))
@@ -120,22 +165,50 @@ class ScriptCache:
         cached = self._compiled.get(key) if key else None
         return cached[0] if cached else None
 
-    async def _compile(self, account_id: str, key: _ScriptKey, source: bytes) -> Script:
+    async def _compile(
+        self, account_id: str, key: _ScriptKey, source: bytes, budget: CompileBudget
+    ) -> Script:
         if cached := self._compiled.get(key):
             return cached[0]
         # Even a short regular expression can take a long time to compile.
         if len(source) <= INLINE_COMPILE_MAX_BYTES and b":regex" not in source.lower():
-            script = _compile_or_defer_error(source, key[0])
+            return self._store(key, *_compile_or_defer_error(source, key[0], time.thread_time))
+        if key not in self._compiling:
+            earlier = self._compilations.get(key)
+            if earlier is not None and time.monotonic() < earlier.next_exempt_s:
+                if budget.used_cpu_time_s + earlier.cpu_time_s > budget.max_cpu_time_s:
+                    return _make_failing_script(key[0], ScriptError(_TOO_EXPENSIVE), source)
+                budget.used_cpu_time_s += earlier.cpu_time_s
+            # The task outlives a delivery that is deferred, so that the retry finds its result.
+            task = asyncio.create_task(self._compile_in_thread(account_id, key, source))
+            self._compiling[key] = task
+            task.add_done_callback(lambda _: self._forget_task(key))
+        async with limit_wait():
+            return await asyncio.shield(self._compiling[key])
+
+    async def _compile_in_thread(self, account_id: str, key: _ScriptKey, source: bytes) -> Script:
+        def compile_timed(clock: Clock) -> tuple[Script, int, float]:
+            start_s = time.thread_time()
+            return *_compile_or_defer_error(source, key[0], clock), time.thread_time() - start_s
+
+        if len(source) <= WORKER_COMPILE_MAX_BYTES:
+            result = await self._scheduler.run_in_worker(account_id, compile_timed)
         else:
-            if key not in self._compiling:
-                self._compiling[key] = task = asyncio.create_task(
-                    self._scheduler.run_in_worker(
-                        account_id, lambda _: _compile_or_defer_error(source, key[0])
-                    )
-                )
-                task.add_done_callback(lambda _: self._compiling.pop(key))
-            script = await asyncio.shield(self._compiling[key])
-        size_bytes = SCRIPT_OVERHEAD_BYTES + COMPILED_SIZE_FACTOR * len(source)
+            result = await self._scheduler.run_in_background(compile_timed)
+        script, size_bytes, cpu_time_s = result
+        now_s, earlier = time.monotonic(), self._compilations.get(key)
+        next_exempt_s = now_s + cpu_time_s / EXEMPT_TIME_SHARE
+        if earlier is not None and now_s < earlier.next_exempt_s:
+            next_exempt_s = earlier.next_exempt_s
+        self._compilations[key] = _Compilation(cpu_time_s, next_exempt_s)
+        return self._store(key, script, size_bytes)
+
+    def _forget_task(self, key: _ScriptKey) -> None:
+        task = self._compiling.pop(key)
+        if not task.cancelled():
+            task.exception()  # The deliveries that would have retrieved it may have been deferred.
+
+    def _store(self, key: _ScriptKey, script: Script, size_bytes: int) -> Script:
         if size_bytes <= self._compiled.maxsize:
             self._compiled[key] = script, size_bytes
         return script
@@ -166,14 +239,19 @@ async def _read_active(
     raise errors.UnavailableError("the active Sieve script keeps changing")
 
 
-def _compile_or_defer_error(source: bytes, name: str) -> Script:
+def _compile_or_defer_error(source: bytes, name: str, clock: Clock) -> tuple[Script, int]:
+    """Return a script and an estimate of its memory. Reading `clock` lets other threads run."""
+    pauses = itertools.count(1)
     try:
-        return compile_script(source, name)
+        script = compile_script(
+            source, name, pause=lambda: next(pauses) % _PAUSES_PER_CLOCK_READING or clock()
+        )
     except ScriptError as error:
-        return _make_failing_script(name, error)
+        return _make_failing_script(name, error, source), SCRIPT_OVERHEAD_BYTES
+    return script, SCRIPT_OVERHEAD_BYTES + COMPILED_SIZE_FACTOR * len(source)
 
 
-def _make_failing_script(name: str, error: ScriptError) -> Script:
+def _make_failing_script(name: str, error: ScriptError, source: bytes = b"") -> Script:
     cause, position = error.cause, Position(error.line, error.column)
 
     def fail(_runtime: object) -> NoReturn:
@@ -181,4 +259,4 @@ def _make_failing_script(name: str, error: ScriptError) -> Script:
         failure.locate(name)
         raise failure
 
-    return Script(name, fail, frozenset())
+    return Script(name, fail, frozenset(), size_bytes=len(source))

@@ -25,9 +25,9 @@ _TAGS: Final = (
 def _compile_body(call: Call) -> Condition:
     matcher = Matcher(call, sets_match_variables=False)  # Section 6 forbids setting them.
     if call.has(":raw"):
-        return matcher.compile_cached_test("body :raw", _load_raw)
+        return matcher.compile_cached_test(call, "body :raw", _load_raw, reads_body=True)
     if not call.has(":content"):
-        return matcher.compile_cached_test("body :text", _load_text)
+        return matcher.compile_cached_test(call, "body :text", _load_text, reads_body=True)
     types = call.strings(":content").map(lambda texts: frozenset(map(str.lower, texts)))
 
     def load_content(runtime: Runtime) -> list[str]:
@@ -40,7 +40,8 @@ def _compile_body(call: Call) -> Condition:
 
     if types.constant is None:
         return lambda runtime: matcher.test(runtime, load_content(runtime))
-    return matcher.compile_cached_test(f"body :content {sorted(types.constant)}", load_content)
+    name = f"body :content {sorted(types.constant)}"
+    return matcher.compile_cached_test(call, name, load_content, reads_body=True)
 
 
 def _load_raw(runtime: Runtime) -> list[str]:

@@ -34,7 +34,7 @@ def _compile_envelope(call: Call) -> Condition:
 
     if parts.constant is None:
         return lambda runtime: matcher.test(runtime, load(runtime))
-    return matcher.compile_cached_test(f"envelope {address_part} {parts.constant!r}", load)
+    return matcher.compile_cached_test(call, f"envelope {address_part} {parts.constant!r}", load)
 
 
 def _check_parts(parts: tuple[str, ...]) -> tuple[str, ...]:

@@ -234,3 +234,4 @@ class Session:
     def _change_context(self, **changes: object) -> None:
         self.runtime.context = replace(self.runtime.context, **changes)
         self.runtime.message_cache.clear()
+        self.runtime.body_cache.clear()
