@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
+from collections.abc import Collection
 from itertools import islice
 from pathlib import Path
 
@@ -16,18 +17,22 @@ from mailraft.accounts.documents import is_portable, is_script_document
 from mailraft.accounts.scripts.script_errors import ScriptStoreError
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX, AccountScripts
 from mailraft.accounts.scripts.validation import validate_script
-from mailraft.client import Consistency, PutDocument
+from mailraft.client import Consistency, MailboxRole, PutDocument, paths
 from mailraft.migrate.corpus import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.migrate.document_files import (
     LAYOUTS,
     DocumentEntry,
     read_document_entries,
 )
+from mailraft.migrate.folders import INBOX
 from mailraft.migrate.imports.account import ImportAccount
+from mailraft.migrate.imports.script_mailboxes import MailboxNameAdapter
 from mailraft.migrate.sources.sieve_scripts import SourceScripts
 from mailraft.wire import errors, feature_levels
 
 _BATCH_SIZE = 64
+# The state records a script both as the source has it, under this prefix, and as it was stored.
+_SOURCE_PREFIX = "source of "
 
 
 def find_document_file(source: Path) -> Path | None:
@@ -39,31 +44,42 @@ def find_document_file(source: Path) -> Path | None:
 
 async def import_documents(
     account: ImportAccount, scripts: SourceScripts | None, document_file: Path | None
-) -> None:
-    """Import scripts and documents, and add whatever cannot be imported to the report."""
+) -> ScriptImport | None:
+    """Import scripts and documents, and add whatever cannot be imported to the report.
+
+    If scripts were imported, the caller must call `adapt_mailbox_names` once the mailboxes exist.
+    """
     if scripts is None and document_file is None:
-        return
+        return None
     level = (await account.client.capabilities()).feature_level
     if level < feature_levels.DOCUMENTS:
         account.report.skipped.append(
             f"Sieve scripts and documents: they need feature level {feature_levels.DOCUMENTS}; "
             "run `mailraft upgrade finalize` and import again"
         )
-        return
-    if scripts is not None:
-        await _ScriptImport(account, scripts).run()
+        return None
+    script_import = None if scripts is None else ScriptImport(account, scripts)
+    if script_import is not None:
+        await script_import.run()
     if document_file is not None:
         await _import_document_file(account, document_file)
+    return script_import
 
 
-class _ScriptImport:
+class ScriptImport:
     """One import of the scripts of a source."""
 
     def __init__(self, account: ImportAccount, found: SourceScripts) -> None:
         self._state, self._report, self._found = account.state, account.report, found
         self._store = AccountScripts(account.client, account.name)
+        self._account = account
+        # These are the valid sources of the scripts that the account has as the import stored them.
+        self._unchanged: dict[str, bytes] = {}
+        self._stored: set[str] = set()
 
     async def run(self) -> None:
+        """Store and activate the scripts, so that they apply while the mail is imported."""
+        adapter = await self._build_adapter(())
         existing = await self._store.list()
         names = {each.name for each in existing}
         self._report.skipped += [f"Sieve script {each}" for each in self._found.problems]
@@ -71,7 +87,7 @@ class _ScriptImport:
         # The active script comes first, so that it is not the one that exceeds a limit.
         for name in sorted(self._found.sources, key=lambda each: each != self._found.active):
             try:
-                await self._import_script(name, exists=name in names)
+                await self._import_script(name, adapter, exists=name in names)
                 imported.add(name)
             except ScriptStoreError as error:
                 self._report.skipped.append(f"Sieve script {self._found.paths[name]}: {error}")
@@ -85,22 +101,60 @@ class _ScriptImport:
         else:
             await self._activate(active, next((each.name for each in existing if each.active), ""))
 
-    async def _import_script(self, name: str, *, exists: bool) -> None:
+    async def adapt_mailbox_names(self, imported_ids: Collection[str]) -> None:
+        """Make the scripts name the imported mailboxes, and report the rules that may not."""
+        adapter = await self._build_adapter(imported_ids)
+        for name, source in self._unchanged.items():
+            adapted, remarks = adapter.adapt(source)
+            try:
+                current = await self._store.get(name)
+                if _compute_digest(current) != self._state.get_document_digest(
+                    SCRIPTS_PREFIX + name
+                ):
+                    continue  # The user has changed the script during the import.
+                await self._save(name, source, adapted, current)
+            except ScriptStoreError as error:
+                self._report.skipped.append(f'the mailbox names of the script "{name}": {error}')
+                continue
+            self._report.notes += [f'Sieve script "{name}", {each}' for each in remarks]
+
+    async def _build_adapter(self, imported_ids: Collection[str]) -> MailboxNameAdapter:
+        mailboxes = await self._account.client.list_mailboxes(self._account.name)
+        by_id = paths.split_paths(mailboxes)
+        by_id |= {each.id: (INBOX,) for each in mailboxes if each.role == int(MailboxRole.INBOX)}
+        imported = {by_id[each] for each in imported_ids if each in by_id}
+        return MailboxNameAdapter(by_id.values(), imported)
+
+    async def _import_script(self, name: str, adapter: MailboxNameAdapter, *, exists: bool) -> None:
         key = SCRIPTS_PREFIX + name
         source = (await validate_script(self._found.sources[name], name)).source
-        digest, previous = _compute_digest(source), self._state.get_document_digest(key)
-        if digest == previous:
-            return
-        current = _compute_digest(await self._store.get(name)) if exists else None
-        if current != digest:
-            if current not in (None, previous):
+        current = await self._store.get(name) if exists else None
+        previous = self._state.get_document_digest(key)
+        is_as_stored = current is not None and _compute_digest(current) == previous
+        previous_source = self._state.get_document_digest(_SOURCE_PREFIX + key) or previous
+        if _compute_digest(source) != previous_source:
+            adapted = adapter.adapt(source).source
+            if not is_as_stored and current not in (None, source, adapted):
                 raise ScriptStoreError(
                     "the account has a different script of this name; rename or delete that "
                     "script and import again"
                 )
-            await self._store.put(name, source, validate=False, replace=exists)
-            self._report.scripts += 1
-        self._state.save_document_digests({key: digest})
+            await self._save(name, source, adapted, current)
+        elif not is_as_stored and current != adapter.adapt(source).source:
+            return  # The user has changed or deleted the script since the last import.
+        elif current is not None:
+            await self._save(name, source, current, current)
+        self._unchanged[name] = source
+
+    async def _save(self, name: str, source: bytes, adapted: bytes, current: bytes | None) -> None:
+        if adapted != current:
+            await self._store.put(name, adapted, validate=False, replace=current is not None)
+            self._report.scripts += name not in self._stored
+            self._stored.add(name)
+        key = SCRIPTS_PREFIX + name
+        self._state.save_document_digests(
+            {key: _compute_digest(adapted), _SOURCE_PREFIX + key: _compute_digest(source)}
+        )
 
     async def _activate(self, name: str, current: str) -> None:
         digest = _compute_digest(name.encode())

@@ -93,7 +93,7 @@ class Importer:
             if not keep_uids:
                 raise SettingsError("POP3 UIDLs are imported only with UIDs", "add --keep-uids")
             account.state.save_uidl_options(uidl_options)
-        await import_documents(account, scripts, document_file)
+        script_import = await import_documents(account, scripts, document_file)
         mailboxes = MailboxMapper(account, only_mailbox, keep_uids)
         await mailboxes.refresh()
         uidls = UidlImport(account, keep_uids=keep_uids)
@@ -106,6 +106,8 @@ class Importer:
         )
         if reader.is_complete:
             await mailboxes.remove_obsolete()
+        if script_import is not None:
+            await script_import.adapt_mailbox_names(mailboxes.list_target_ids())
         return self.report
 
 

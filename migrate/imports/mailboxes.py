@@ -74,6 +74,10 @@ class MailboxMapper:
         """Return the target mailbox of a source folder, or None if the folder is not yet opened."""
         return self._only or self._targets.get(folder.path)
 
+    def list_target_ids(self) -> set[str]:
+        """Return the ids of the mailboxes for the source folders that have been opened."""
+        return {each.id for each in self._targets.values()}
+
     async def open(self, folder: SourceFolder) -> None:
         path = (INBOX,) if folder.role is MailboxRole.INBOX else _sanitize_path(folder.path)
         if "/".join(path).upper() != _format_path(folder).upper():

@@ -264,3 +264,24 @@ def test_a_damaged_document_file(account: Account, maildir: Path) -> None:
     create_files(maildir, {"documents.jsonl": lines + b'[]\n\xff\n{"name": "a/trunc'})
     assert len(account.run("import", maildir, status=1)["skipped"]) == 6
     assert account.read() == {"a/good": b"1"}
+
+
+@pytest.mark.slow
+def test_mailbox_names_are_adapted(account: Account, maildir: Path) -> None:
+    """A dry run reports the same rules, and a repeated import leaves an edited script alone."""
+    source = b'require "fileinto";\nfileinto "INBOX.Clubs.Chess";\nfileinto "Gone";\n'
+    name = "sieve/scripts/dovecot.orig"
+    create_files(maildir, {".Clubs.Chess/cur/1.M1.host:2,": b"Subject: c\n\nd\n"})
+    create_files(maildir.parent, {".dovecot.sieve": source})
+    dry = account.run("import", maildir, "--dry-run")
+    assert account.read() == {}
+    report = account.run("import", maildir)
+    assert (dry["notes"], dry["scripts"]) == (report["notes"], report["scripts"])
+    assert ['"Clubs/Chess"' in report["notes"][0], "line 3" in report["notes"][1]] == [True, True]
+    assert account.read()[name] == source.replace(b"INBOX.Clubs.", b"Clubs/")
+    assert account.run("import", maildir)["scripts"] == 0
+    create_files(maildir.parent, {".dovecot.sieve": source + STOP})
+    assert account.run("import", maildir)["scripts"] == 1
+    assert account.read()[name] == source.replace(b"INBOX.Clubs.", b"Clubs/") + STOP
+    account.write(PutDocument(name, KEEP))
+    assert (account.run("import", maildir)["skipped"], account.read()[name]) == ([], KEEP)
