@@ -7,4 +7,6 @@ A delivery passes through these modules:
   planning    turns the actions into the plan of one write
   execution   commits the plan, and plans again if the store rejects it
   action_log  reports the result
+
+`mailraft sieve run` evaluates stored messages in stored_mail, and changes them in stored_changes.
 """

@@ -10,7 +10,7 @@ from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.scheduler import MessageViews
-from mailraft.sieve import Result, Script, Store
+from mailraft.sieve import Message, Result, Script, Store
 
 
 class DryRun(NamedTuple):
@@ -22,6 +22,17 @@ class DryRun(NamedTuple):
     result: Result
     missing_mailboxes: Sequence[Store]
     script_name: str | None
+
+
+def guess_envelope(raw: bytes) -> tuple[str, str]:
+    """Return the envelope sender and recipient that a header suggests. Either may be empty."""
+    header = Message.from_bytes(raw).header
+
+    def find_address(trace_field: str, fallback_field: str) -> str:
+        field = trace_field if header.has_field(trace_field) else fallback_field
+        return next((each.text for each in header.get_addresses(field) if each.domain), "")
+
+    return find_address("return-path", "from"), find_address("delivered-to", "to")
 
 
 async def evaluate_message(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -19,6 +19,7 @@ from mailraft.cluster.errors import ExitCode, SettingsError
 
 if TYPE_CHECKING:
     from mailraft.accounts.scripts.store import AccountScripts
+    from mailraft.gateway.filtering.options import FilterOptions
     from mailraft.sieve import Script
 
 app = typer.Typer(
@@ -28,6 +29,12 @@ app = typer.Typer(
 )
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Script name.")]
+StoredScriptOption = Annotated[
+    str | None, typer.Option("--name", help="Run this stored script, not the active one.")
+]
+ScriptFileOption = Annotated[
+    Path | None, typer.Option("--script", help="Run this script file, not the active script.")
+]
 
 # For each kind of refusal: the reason, the exit status and the hint.
 _REFUSALS: Final = (
@@ -220,12 +227,8 @@ async def print_actions(
         typer.Argument(metavar="FILE", help="File with one raw message, or - for standard input."),
     ] = Path("-"),
     *,
-    name: Annotated[
-        str | None, typer.Option("--name", help="Run this stored script, not the active one.")
-    ] = None,
-    script_file: Annotated[
-        Path | None, typer.Option("--script", help="Run this script file, not the active script.")
-    ] = None,
+    name: StoredScriptOption = None,
+    script_file: ScriptFileOption = None,
     sender: Annotated[
         str | None,
         typer.Option("--from", help="Envelope sender.  [default: Return-Path, or else From]"),
@@ -248,21 +251,16 @@ async def print_actions(
     """
     from mailraft.cluster.cli.mail import sieve_dry_run
     from mailraft.cluster.cli.mail.mail import read_message_file
-    from mailraft.gateway.filtering.dry_run import evaluate_message
+    from mailraft.gateway.filtering.dry_run import evaluate_message, guess_envelope
     from mailraft.mime.line_ends import convert_to_crlf
 
-    if name is not None and script_file is not None:
-        raise SettingsError("--name and --script cannot be combined")
-    options = None
-    if config is not None:
-        from mailraft.cluster.process import gateway, settings
-
-        options = gateway.load_filter_options(settings.load(settings.GatewaySettings, config))
+    _check_script_choice(name, script_file)
+    options = _load_filter_options(config)
     raw = read_message_file(file)
     if raw.startswith(b"From "):  # Mail clients save a message with the separator of an mbox file.
         raw = raw.partition(b"\n")[2]
     raw = convert_to_crlf(raw)  # A message arrives over LMTP in this form.
-    default_sender, default_recipient = sieve_dry_run.guess_envelope(raw)
+    default_sender, default_recipient = guess_envelope(raw)
     sender = default_sender if sender is None else sender
     recipient = recipient or default_recipient or account
     with _report_refusals(session):
@@ -273,6 +271,89 @@ async def print_actions(
     sieve_dry_run.print_dry_run(session.output, run, sender, recipient)
     if run.result.error is not None:
         fail(session.output, "SCRIPT_FAILED", str(run.result.error), "", ExitCode.FAILED)
+
+
+@app.command("run")
+@client_command
+async def filter_stored_mail(
+    session: CommandSession,
+    account: AccountArgument,
+    mailbox: Annotated[
+        str, typer.Argument(metavar="MAILBOX", help="Mailbox whose messages are filtered.")
+    ] = "INBOX",
+    *,
+    name: StoredScriptOption = None,
+    script_file: ScriptFileOption = None,
+    discard: Annotated[
+        bool, typer.Option("--discard", help="Expunge the messages that the script discards.")
+    ] = False,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            help="A gateway's settings file, for its Sieve settings and global includes.",
+        ),
+    ] = None,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Apply a script to the messages that are stored in a mailbox.
+
+    Messages are moved, copied and flagged, and no mail is sent. The command can be interrupted and
+    repeated. The exit status is 1 if the script fails for a message, which then stays where it is.
+
+    Example: mailraft sieve run alice INBOX --dry-run
+    """
+    from mailraft.accounts.scripts.validation import compile_in_thread
+    from mailraft.client import Consistency
+    from mailraft.cluster.cli.mail.sieve_run import RunReport
+    from mailraft.common.progress import show_progress
+    from mailraft.gateway.filtering.stored_mail import StoredMailFilter
+
+    _check_script_choice(name, script_file)
+    options = _load_filter_options(config)
+    client, level = session.client, Consistency.LINEARIZABLE
+    with _report_refusals(session):
+        script = await _compile_chosen_script(session, account, name, script_file)
+        if script is None:
+            if (active := await _open_scripts(session, account).get_active()) is None:
+                raise script_errors.NoActiveScriptError
+            script = await compile_in_thread(active[1], active[0])
+    stored = StoredMailFilter(
+        client,
+        await client.get_account(account, consistency=level),
+        await client.list_mailboxes(account, consistency=level),
+        mailbox,
+        script,
+        options,
+        allows_discard=discard,
+        dry_run=dry_run,
+    )
+    report, total = RunReport(session.output, dry_run=dry_run), stored.source.total_messages
+    try:
+        with show_progress("filtering", total, in_bytes=False, visible=not dry_run) as bar:
+            async with aclosing(stored.run()) as pages:
+                async for changes in pages:
+                    for change in changes:
+                        report.add(change)
+                    bar.advance(len(changes))
+    finally:
+        report.print()  # After an error, this shows the pages that were completed.
+    if failed := report.counts["failed"]:
+        message = f"the script failed for {failed} of the messages, which were not moved"
+        fail(session.output, "SCRIPT_FAILED", message, "", ExitCode.FAILED)
+
+
+def _check_script_choice(name: str | None, file: Path | None) -> None:
+    if name is not None and file is not None:
+        raise SettingsError("--name and --script cannot be combined")
+
+
+def _load_filter_options(config: Path | None) -> FilterOptions | None:
+    if config is None:
+        return None
+    from mailraft.cluster.process import gateway, settings
+
+    return gateway.load_filter_options(settings.load(settings.GatewaySettings, config))
 
 
 async def _compile_chosen_script(

@@ -1,4 +1,4 @@
-"""The default envelope and the output of `mailraft sieve test`."""
+"""The output of `mailraft sieve test`."""
 
 from __future__ import annotations
 
@@ -8,18 +8,7 @@ from typing import Any
 
 from mailraft.cluster.cli.output import Output, emit_json, print_text
 from mailraft.gateway.filtering.dry_run import DryRun
-from mailraft.sieve import Action, MarkDuplicate, Message, Notify, Redirect, Reject, Store, Vacation
-
-
-def guess_envelope(raw: bytes) -> tuple[str, str]:
-    """Return the envelope sender and recipient that a header suggests. Either may be empty."""
-    header = Message.from_bytes(raw).header
-
-    def find_address(trace_field: str, fallback_field: str) -> str:
-        field = trace_field if header.has_field(trace_field) else fallback_field
-        return next((each.text for each in header.get_addresses(field) if each.domain), "")
-
-    return find_address("return-path", "from"), find_address("delivered-to", "to")
+from mailraft.sieve import Action, MarkDuplicate, Notify, Redirect, Reject, Store, Vacation
 
 
 def print_dry_run(output: Output, run: DryRun, sender: str, recipient: str) -> None:

@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
-from mailraft.client import Client, PutDocument
+from mailraft.client import Client, NewMessage, PutDocument
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
 from served_node import serve_node
@@ -108,3 +108,22 @@ def test_actions_are_printed_and_not_executed(admin, tmp_path):
     )
     assert list_actions("--config", config) == ["reject"]
     assert admin.client.get_account("alice") == before
+
+
+@pytest.mark.slow
+def test_stored_mail_is_filtered(admin):
+    """A dry run names each message, and a run reports its changes and what it did not execute."""
+    assert admin.run_json("run", status=ExitCode.NOT_FOUND)["error"]["reason"] == "SCRIPT_NOT_FOUND"
+    subjects = (b"move", b"drop", b"fail")
+    admin.client.append("alice", [NewMessage(b"Subject: %s\r\n\r\n" % each) for each in subjects])
+    script = """require ["fileinto", "mailbox"];
+        if header :is "subject" "move" { fileinto :create "New"; }
+        elsif header :is "subject" "drop" { discard; } else { fileinto "Missing"; }"""
+    admin.run("put", "main", "--activate", stdin=script.encode())
+    assert (
+        "UID 1 (move): move to New" in admin.run("run", "--dry-run", status=ExitCode.FAILED).stdout
+    )
+    report = admin.run_json("run", status=ExitCode.FAILED)
+    assert (report["examined"], report["mailboxes"]) == (3, {"New": 1})
+    assert (report["not_executed"], report["failed"]) == ({"discard": 1}, 1)
+    assert admin.run_json("run", "--discard", status=ExitCode.FAILED)["discarded"] == 1
