@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
@@ -23,12 +22,7 @@ from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.imap.server import ImapServer
-from mailraft.gateway.imap.settings import (
-    CACHE_BYTES,
-    CONNECTIONS_PER_ADDRESS_MAX,
-    CONNECTIONS_PER_USER_MAX,
-    ImapSettings,
-)
+from mailraft.gateway.imap.settings import ImapOptions, ImapSettings
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.listeners.group import ListenerGroup
@@ -38,8 +32,8 @@ from mailraft.gateway.lmtp.notifications import SuccessNotifier
 from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import MailLog
-from mailraft.gateway.managesieve import settings as managesieve_settings
 from mailraft.gateway.managesieve.server import ManageSieveServer
+from mailraft.gateway.managesieve.settings import ManageSieveOptions
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.gateway.outgoing.smtp import SmtpRelay
@@ -55,6 +49,7 @@ from mailraft.gateway.sessions.registry import SessionRegistry
 from mailraft.gateway.sessions.service import SessionControl
 
 PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
+_IMAP, _MANAGESIEVE = ImapSettings(), ManageSieveOptions()
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +59,10 @@ class GatewayOptions:
     `name` is the host name that the LMTP greeting announces. In each of `domains`, `user@domain`
     maps to the account `user`; if there are none, that applies to every domain. A listener address
     is HOST:PORT or the path of a Unix socket, and an empty address disables the listener.
+
+    `imap_options`, `pop3` and `managesieve_options` configure the protocols for mail clients. The
+    separate fields for IMAP and ManageSieve are the interface of 0.5.0, and cannot be combined with
+    the options of the same protocol.
     """
 
     name: str
@@ -74,13 +73,13 @@ class GatewayOptions:
     tls: ServerTls | None = None
     reuse_port: bool = False  # Whether several processes share the TCP ports.
     plain_login: bool = False  # Whether passwords are accepted without TLS.
-    imap_cache_bytes: int = CACHE_BYTES
-    imap_connections_per_user_max: int = CONNECTIONS_PER_USER_MAX
-    imap_connections_per_address_max: int = CONNECTIONS_PER_ADDRESS_MAX
-    default_mailboxes: bool = False
+    imap_cache_bytes: int = _IMAP.cache_bytes
+    imap_connections_per_user_max: int = _IMAP.connections_per_user_max
+    imap_connections_per_address_max: int = _IMAP.connections_per_address_max
+    default_mailboxes: bool = _IMAP.default_mailboxes
     postfix_maps: str = ""
     postfix_sasl: str = ""
-    imap_connections_max: int = 10_000  # One watch covers at most this many accounts.
+    imap_connections_max: int = _IMAP.connections_max
     connections_max: int = 4_096  # This limit applies to connections from MTAs.
     mails_max: int = 32  # The limit for concurrent message writes to the store.
     registry: CollectorRegistry = field(default=REGISTRY)
@@ -94,15 +93,48 @@ class GatewayOptions:
     filtering: FilterOptions | None = None
     managesieve: str = ""  # This listener offers STARTTLS.
     managesieve_plain_login: bool = False
-    managesieve_connections_max: int = managesieve_settings.CONNECTIONS_MAX
-    managesieve_connections_per_user_max: int = managesieve_settings.CONNECTIONS_PER_USER_MAX
-    managesieve_connections_per_address_max: int = managesieve_settings.CONNECTIONS_PER_ADDRESS_MAX
+    managesieve_connections_max: int = _MANAGESIEVE.connections_max
+    managesieve_connections_per_user_max: int = _MANAGESIEVE.connections_per_user_max
+    managesieve_connections_per_address_max: int = _MANAGESIEVE.connections_per_address_max
     logins: LoginOptions = field(default_factory=LoginOptions)
     pop3: Pop3Options = field(default_factory=Pop3Options)
     proxy: ProxyPolicy = field(default_factory=ProxyPolicy)
     mail_log: MailLog = field(default_factory=MailLog)
     recipient_delimiter: RecipientDelimiter = DEFAULT_DELIMITER
     quota_grace: QuotaGrace = NO_GRACE
+    imap_options: ImapOptions | None = None
+    managesieve_options: ManageSieveOptions | None = None
+
+    def get_imap_options(self) -> ImapOptions:
+        """Return the options of IMAP. Raises ValueError if they are given in both ways."""
+        separate = ImapSettings(
+            address=self.imap,
+            tls_address=self.imaps,
+            plain_login=self.plain_login,
+            cache_bytes=self.imap_cache_bytes,
+            default_mailboxes=self.default_mailboxes,
+            connections_max=self.imap_connections_max,
+            connections_per_user_max=self.imap_connections_per_user_max,
+            connections_per_address_max=self.imap_connections_per_address_max,
+        )
+        if self.imap_options and separate != _IMAP:
+            raise ValueError("imap_options cannot be combined with the separate fields for IMAP")
+        return replace(self.imap_options or separate, tls=self.tls.context if self.tls else None)
+
+    def get_managesieve_options(self) -> ManageSieveOptions:
+        """Return the options of ManageSieve. Raises ValueError if they are given in both ways."""
+        separate = ManageSieveOptions(
+            self.managesieve,
+            self.managesieve_plain_login,
+            self.managesieve_connections_max,
+            self.managesieve_connections_per_user_max,
+            self.managesieve_connections_per_address_max,
+        )
+        if self.managesieve_options and separate != _MANAGESIEVE:
+            raise ValueError(
+                "managesieve_options cannot be combined with the separate fields for ManageSieve"
+            )
+        return self.managesieve_options or separate
 
 
 class Gateway:
@@ -117,9 +149,13 @@ class Gateway:
         self._monitor_task: asyncio.Task[None] | None = None
         self._learning: SpamLearning | None = None
         self._metrics = GatewayMetrics(options.registry)
+        self._imap, self._managesieve = (
+            options.get_imap_options(),
+            options.get_managesieve_options(),
+        )
         pool_limits = {
-            "imap": options.imap_connections_max,
-            "managesieve": options.managesieve_connections_max,
+            "imap": self._imap.connections_max,
+            "managesieve": self._managesieve.connections_max,
             "pop3": options.pop3.connections_max,
             "mta": options.connections_max,
         }
@@ -157,14 +193,6 @@ class Gateway:
             metrics=self._metrics,
         )
         tls = options.tls.context if options.tls is not None else None
-        settings = ImapSettings(
-            tls,
-            options.plain_login,
-            cache_bytes=options.imap_cache_bytes,
-            default_mailboxes=options.default_mailboxes,
-            connections_per_user_max=options.imap_connections_per_user_max,
-            connections_per_address_max=options.imap_connections_per_address_max,
-        )
         spools = self._spools
         if options.rspamd is not None:
             self._learning = SpamLearning(
@@ -174,7 +202,7 @@ class Gateway:
         imap = ImapServer(
             self._client,
             logins,
-            settings,
+            self._imap,
             self._metrics,
             spools,
             lessons=lessons,
@@ -197,7 +225,9 @@ class Gateway:
             quota_warnings=warnings,
             mail_filter=self._filter,
             mail_log=options.mail_log,
-            default_mailboxes=DefaultMailboxes(self._client) if options.default_mailboxes else None,
+            default_mailboxes=DefaultMailboxes(self._client)
+            if self._imap.default_mailboxes
+            else None,
             notifier=SuccessNotifier(self._client, self._outbox),
             quota_grace=options.quota_grace,
         )
@@ -211,12 +241,21 @@ class Gateway:
         pop3 = Pop3Server(
             self._client, logins, options.pop3, tls, self._metrics, sessions=self._sessions
         )
+        managesieve = ManageSieveServer(
+            self._client,
+            logins,
+            self._managesieve,
+            tls,
+            self._metrics,
+            sessions=self._sessions,
+            sieve_limits=self._filtering.limits,
+        )
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
-            "imaps": (options.imaps, imap.serve),
-            "imap": (options.imap, imap.serve),
+            "imaps": (self._imap.tls_address, imap.serve),
+            "imap": (self._imap.address, imap.serve),
             "pop3s": (options.pop3.tls_address, pop3.serve),
             "pop3": (options.pop3.address, pop3.serve),
-            "managesieve": (options.managesieve, self._create_managesieve(logins, tls).serve),
+            "managesieve": (self._managesieve.address, managesieve.serve),
             "lmtp": (options.lmtp, lmtp.serve),
             "postfix_maps": (options.postfix_maps, SocketmapServer(addresses).serve),
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
@@ -232,21 +271,6 @@ class Gateway:
         passes.
         """
         return {"cluster": self._readiness.failure}
-
-    def _create_managesieve(
-        self, logins: LoginManager, tls: ssl.SSLContext | None
-    ) -> ManageSieveServer:
-        options = self._options
-        settings = managesieve_settings.ManageSieveSettings(
-            self._filtering.limits.max_redirects,
-            tls,
-            options.managesieve_plain_login,
-            connections_per_user_max=options.managesieve_connections_per_user_max,
-            connections_per_address_max=options.managesieve_connections_per_address_max,
-        )
-        return ManageSieveServer(
-            self._client, logins, settings, self._metrics, sessions=self._sessions
-        )
 
     def _record_login(self, attempt: LoginAttempt) -> None:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()

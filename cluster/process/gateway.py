@@ -79,18 +79,9 @@ class GatewayProcess:
         )
         metrics.register(self._client, registry)
         options = GatewayOptions(
-            imap=settings.imap_address,
-            imaps=settings.imaps_address,
             tls=load_server_tls(settings),
-            plain_login=settings.plain_login,
-            imap_cache_bytes=settings.imap_cache_bytes,
-            managesieve=settings.managesieve_address,
-            managesieve_plain_login=settings.managesieve_plain_login,
-            managesieve_connections_max=settings.managesieve_connections_max,
-            managesieve_connections_per_user_max=settings.managesieve_connections_per_user_max,
-            managesieve_connections_per_address_max=(
-                settings.managesieve_connections_per_address_max
-            ),
+            imap_options=settings.build_imap_options(),
+            managesieve_options=settings.build_managesieve_options(),
             pop3=settings.build_pop3_options(),
             name=settings.name,
             domains=settings.domains,
@@ -103,10 +94,6 @@ class GatewayProcess:
             over_quota_action=settings.over_quota_action,
             quota_warning_percentages=settings.quota_warning_percentages,
             connections_max=settings.connections_max,
-            imap_connections_max=settings.imap_connections_max,
-            imap_connections_per_user_max=settings.imap_connections_per_user_max,
-            imap_connections_per_address_max=settings.imap_connections_per_address_max,
-            default_mailboxes=settings.default_mailboxes,
             mails_max=settings.mails_max,
             registry=registry,
             audit=self._audit_login,

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
 
 from mailraft.client import AsyncClient, MailraftError, errors
-from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.watching import ACCOUNT_DELETED, RETRY_S, AccountWatchRegistry
@@ -33,11 +32,11 @@ from mailraft.gateway.mailboxes.imap_errors import (
     from_store_error,
     replace_unprintable,
 )
+from mailraft.gateway.sessions.login_state import LoginState, ProtocolLogins
 
 if TYPE_CHECKING:
-    from mailraft.gateway.auth.logins import AuthenticatedUser, LoginManager
+    from mailraft.gateway.auth.logins import AuthenticatedUser
     from mailraft.gateway.learning.recorder import LessonRecorder
-    from mailraft.gateway.sessions.registry import SessionRegistry
 
 T = TypeVar("T")
 Handler = Callable[["ImapConnection", Any], Awaitable[str]]
@@ -63,19 +62,15 @@ class ImapServerState:
     """The clients, settings, caches and limits that all connections of an IMAP server share."""
 
     mail: AsyncClient
-    logins: LoginManager
-    settings: settings.ImapSettings
+    logins: ProtocolLogins
+    settings: settings.ImapOptions
     metrics: GatewayMetrics
     watching: AccountWatchRegistry
     recent: RecentTracker
     indexes: MailboxIndexCache
     handlers: dict[type, Handler]
-    per_user: ConnectionLimit
-    per_address: ConnectionLimit
-    unauthenticated: ConnectionLimit
     spools: SpoolBudget
     lessons: LessonRecorder | None  # This is None if spam learning is disabled.
-    sessions: SessionRegistry
     # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
     keywords: WeakValueDictionary[tuple[str, MailboxKey], set[str]] = field(
         default_factory=WeakValueDictionary
@@ -98,7 +93,7 @@ class ImapConnection(MailboxSession):
         self.stream, self.reader = reader, CommandReader(reader)
         self.writer = writer
         self.changed = asyncio.Event()  # This event is set when the account may have changed.
-        self.account, self.incarnation, self.failed_logins = "", "", 0
+        self.account, self.incarnation = "", ""
         self.ended = False
         self.tag = ""  # This is the tag of the running command.
         # This is true while the server waits for input and no response is partly sent.
@@ -107,12 +102,12 @@ class ImapConnection(MailboxSession):
         self.after_response: Callable[[], Awaitable[None]] | None = None
         self._consecutive_errors = 0
         self._resources = ExitStack()  # These are released when the connection ends.
-        self._before_login = self._resources.enter_context(ExitStack())
+        self.login = LoginState(shared.logins, lambda: self.peer)
+        self._resources.callback(self.login.release)
         self._end_reason = ""  # This is set once the server has decided to close the connection.
         # This timeout is made to expire in order to interrupt a wait for the client.
         self._interrupt: asyncio.Timeout | None = None
         self.spool = shared.spools.open()  # The spool holds the literals of the running APPEND.
-        self._login_deadline_s = time.monotonic() + self.settings.login_timeout_s
 
     @property
     def peer(self) -> Peer:
@@ -129,28 +124,16 @@ class ImapConnection(MailboxSession):
         """Whether the client has enabled UTF-8 strings, with IMAP4rev2 or UTF8=ACCEPT."""
         return bool(self.enabled & {"IMAP4REV2", "UTF8=ACCEPT"})
 
-    @property
-    def address(self) -> str:
-        """The IP address of the client, or "local" for a UNIX-domain socket."""
-        return self.peer.address
-
     def log_in(self, user: AuthenticatedUser) -> None:
         """Enter the authenticated state for one incarnation of an account.
 
         Raises NoError if the user or the client address has too many connections.
         """
-        shared, account_id, incarnation = self.shared, user.account_id, user.incarnation
-        with ExitStack() as acquired:
-            acquired.enter_context(shared.per_user.acquire((account_id, incarnation)))
-            acquired.enter_context(shared.per_address.acquire(self.address))
-            self._resources.enter_context(acquired.pop_all())
-        self.account, self.incarnation = account_id, incarnation
-        self._before_login.close()
-        self._bind(account_id, incarnation)
-        self._resources.enter_context(shared.watching.watch(account_id, incarnation, self))
-        self._resources.enter_context(
-            shared.sessions.register(user, "imap", self.address, self.end)
-        )
+        self.login.start_session(user, self.end)
+        self.account, self.incarnation = user.account_id, user.incarnation
+        self._bind(self.account, self.incarnation)
+        watch = self.shared.watching.watch(self.account, self.incarnation, self)
+        self._resources.enter_context(watch)
 
     def account_deleted(self) -> None:
         """Close the connection with BYE because its account was deleted."""
@@ -181,7 +164,7 @@ class ImapConnection(MailboxSession):
 
     async def _serve(self, greeting: str) -> None:
         try:
-            self._before_login.enter_context(self.shared.unauthenticated.acquire(self.address))
+            self.login.begin()
         except NoError as error:
             raise ByeError(error.text, error.code) from None
         self.out.write_untagged("OK ", greeting)
@@ -256,7 +239,7 @@ class ImapConnection(MailboxSession):
         self.waiting = True
         try:
             if not self.account:
-                async with asyncio.timeout(self._login_deadline_s - time.monotonic()):
+                async with asyncio.timeout(self.login.remaining_s):
                     return await self.reader.read_command(
                         max_bytes, max_bytes, max_bytes, self._request_literal
                     )

@@ -7,23 +7,18 @@ from contextlib import suppress
 
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginManager
-from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.watching import AccountWatchRegistry
 from mailraft.gateway.imap.commands import HANDLERS
-from mailraft.gateway.imap.commands.session import format_capabilities
+from mailraft.gateway.imap.commands.session import create_login_error, format_capabilities
 from mailraft.gateway.imap.connection import ImapConnection, ImapServerState
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import RecentTracker
-from mailraft.gateway.imap.settings import ImapSettings
+from mailraft.gateway.imap.settings import ImapOptions
 from mailraft.gateway.learning.recorder import LessonRecorder
-from mailraft.gateway.mailboxes.imap_errors import NoError
+from mailraft.gateway.sessions.login_state import ProtocolLogins
 from mailraft.gateway.sessions.registry import SessionRegistry
-
-
-def _create_limit(maximum: int, description: str) -> ConnectionLimit:
-    return ConnectionLimit(maximum, description, lambda text: NoError(text, "LIMIT"))
 
 
 class ImapServer:
@@ -36,7 +31,7 @@ class ImapServer:
         self,
         mail: AsyncClient,
         logins: LoginManager,
-        settings: ImapSettings,
+        settings: ImapOptions,
         metrics: GatewayMetrics | None = None,
         spools: SpoolBudget | None = None,
         *,
@@ -48,19 +43,15 @@ class ImapServer:
         indexes = MailboxIndexCache(settings.cache_bytes)
         self._shared = ImapServerState(
             mail,
-            logins,
+            ProtocolLogins("imap", logins, settings, sessions, create_login_error),
             settings,
             metrics,
             watching or AccountWatchRegistry(mail),
             RecentTracker(),
             indexes,
             HANDLERS,
-            _create_limit(settings.connections_per_user_max, "connections of this user"),
-            _create_limit(settings.connections_per_address_max, "connections from this address"),
-            _create_limit(settings.connections_per_address_max, "pending logins from this address"),
             spools or SpoolBudget(),
             lessons,
-            sessions or SessionRegistry(),
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,4 +1,4 @@
-"""The settings of the IMAP server, and the fixed limits of a connection."""
+"""The options of the IMAP server, and the fixed limits of a connection."""
 
 from __future__ import annotations
 
@@ -20,23 +20,18 @@ APPEND_MESSAGES_MAX = 256
 INVALID_COMMANDS_MAX = (
     20  # The connection is closed after more consecutive invalid commands than this.
 )
-FAILED_LOGINS_MAX = 5  # The connection is closed after this many failed logins.
-# This is the default memory limit for the cached indexes of all mailboxes.
-CACHE_BYTES = 128 * 1024 * 1024
-# A desktop client opens a connection for each mailbox that it watches, on each device.
-CONNECTIONS_PER_USER_MAX = 200
-# All users of a webmail server, or of an office behind NAT, share one address.
-CONNECTIONS_PER_ADDRESS_MAX = 5_000
 
 
 @dataclass(frozen=True, slots=True)
-class ImapSettings:
-    """The settings of an IMAP server.
+class ImapOptions:
+    """The configuration of an IMAP server and its listeners.
 
-    `tls` is the context for STARTTLS, or None to not offer STARTTLS. `plain_login` allows passwords
-    on connections without TLS. `login_timeout_s` limits the time until a client has logged in, and
-    `idle_timeout_s` closes an inactive connection after that (RFC 9051 section 5.4).
-    `write_timeout_s` closes a connection whose client has stopped reading.
+    `tls` is the context for STARTTLS, or None to not offer STARTTLS. A gateway replaces it with its
+    own. `plain_login` allows passwords on connections without TLS. `login_timeout_s` limits the
+    time until a client has logged in, and `idle_timeout_s` closes an inactive connection after that
+    (RFC 9051 section 5.4). `write_timeout_s` closes a connection whose client has stopped reading.
+    `address` offers STARTTLS, and `tls_address` uses implicit TLS. An empty address disables its
+    listener.
     """
 
     tls: ssl.SSLContext | None = None
@@ -45,8 +40,20 @@ class ImapSettings:
     idle_timeout_s: float = 1800.0
     write_timeout_s: float = 120.0
     message_max_bytes: int = limits.UPLOAD_MAX_BYTES
-    cache_bytes: int = CACHE_BYTES
+    cache_bytes: int = 128 * 1024 * 1024  # This limits the cached indexes of all mailboxes.
     # Whether an account's first login creates Sent, Drafts, Trash, Junk and Archive.
+    default_mailboxes: bool = True
+    # A desktop client opens a connection for each mailbox that it watches, on each device.
+    connections_per_user_max: int = 200
+    # All users of a webmail server, or of an office behind NAT, share one address.
+    connections_per_address_max: int = 5_000
+    connections_max: int = 10_000  # One watch covers at most this many accounts.
+    address: str = ""
+    tls_address: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ImapSettings(ImapOptions):
+    """ImapOptions under its name of 0.5.0 and earlier, which created no mailboxes by default."""
+
     default_mailboxes: bool = False
-    connections_per_user_max: int = CONNECTIONS_PER_USER_MAX
-    connections_per_address_max: int = CONNECTIONS_PER_ADDRESS_MAX

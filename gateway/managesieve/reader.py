@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from mailraft.gateway.auth import sasl
-from mailraft.gateway.common.stream import LineTooLongError, ProtocolStream
-from mailraft.gateway.managesieve.responses import (
+from mailraft.gateway.common.command_errors import (
     CommandFailedError,
     InvalidCommandError,
     SessionEndedError,
 )
+from mailraft.gateway.common.stream import LineTooLongError, ProtocolStream
 
 # RFC 5804 limits a quoted string to 1,024 bytes, but clients also quote an OAuth token.
 LINE_MAX_BYTES: Final = sasl.LINE_MAX_BYTES

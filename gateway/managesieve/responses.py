@@ -5,42 +5,29 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from mailraft.gateway.common.command_errors import (
+    CommandError,
+    CommandFailedError,
+    InvalidCommandError,
+    SessionEndedError,
+)
+from mailraft.gateway.sessions.login_state import LoginFailure
+
 QUOTED_MAX_BYTES: Final = 1_024  # RFC 5804 section 4 requires a literal for a longer string.
 TEXT_MAX_CHARS: Final = 2_000
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]")
-
-
-class ManageSieveError(Exception):
-    """The base class of errors that become a NO or BYE response.
-
-    `code` is an optional response code (RFC 5804 section 1.3), given without parentheses.
-    """
-
-    status = ""
-
-    def __init__(self, text: str, code: str = "") -> None:
-        super().__init__(text)
-        self.text, self.code = text, code
-
-    def format_response(self) -> bytes:
-        """Return the response that reports this error."""
-        return format_response(self.status, self.text, self.code.encode())
-
-
-class CommandFailedError(ManageSieveError):
-    """A ManageSieve command failed, and gets a NO response."""
-
-    status = "NO"
-
-
-class InvalidCommandError(CommandFailedError):
-    """A ManageSieve command is malformed or not valid in this state, and gets a NO response."""
-
-
-class SessionEndedError(ManageSieveError):
-    """An error after which the ManageSieve server sends BYE and closes the connection."""
-
-    status = "BYE"
+TRYLATER: Final = "TRYLATER"
+_LOGIN_ERRORS: Final[dict[LoginFailure, tuple[type[CommandError], str]]] = {
+    LoginFailure.NEEDS_TLS: (CommandFailedError, "ENCRYPT-NEEDED"),
+    LoginFailure.UNSUPPORTED: (InvalidCommandError, ""),
+    LoginFailure.MALFORMED: (InvalidCommandError, ""),
+    LoginFailure.WRONG: (CommandFailedError, ""),
+    LoginFailure.DENIED: (CommandFailedError, ""),
+    LoginFailure.THROTTLED: (CommandFailedError, TRYLATER),
+    LoginFailure.UNAVAILABLE: (CommandFailedError, TRYLATER),
+    LoginFailure.USER_LIMIT: (SessionEndedError, TRYLATER),
+    LoginFailure.ADDRESS_LIMIT: (SessionEndedError, TRYLATER),
+}
 
 
 def format_literal(value: bytes) -> bytes:
@@ -72,3 +59,15 @@ def format_response(status: str, text: str, code: bytes = b"") -> bytes:
     text = _CONTROL_CHARACTER.sub("?", text[:TEXT_MAX_CHARS]).replace("\n", "\r\n")
     prefix = status.encode() + (b" (%b)" % code if code else b"")
     return b"%b %b\r\n" % (prefix, format_string(text.encode(errors="replace")))
+
+
+def format_error(error: CommandError) -> bytes:
+    """Return the NO or BYE response that reports an error."""
+    status = "BYE" if isinstance(error, SessionEndedError) else "NO"
+    return format_response(status, error.text, error.code.encode())
+
+
+def create_login_error(failure: LoginFailure, text: str, is_final: bool) -> CommandError:
+    """Return the error that reports a failed login."""
+    error_type, code = _LOGIN_ERRORS[failure]
+    return SessionEndedError(text, code) if is_final else error_type(text, code)

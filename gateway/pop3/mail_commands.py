@@ -11,9 +11,12 @@ from itertools import islice
 from typing import Final
 
 from mailraft.client import errors
+from mailraft.gateway.common.command_errors import (
+    CommandFailedError,
+)
 from mailraft.gateway.mailboxes.content import MessageContent
 from mailraft.gateway.pop3.connection import Pop3Connection
-from mailraft.gateway.pop3.responses import SYS_TEMP, CommandFailedError, format_ok
+from mailraft.gateway.pop3.responses import SYS_TEMP, format_ok
 from mailraft.gateway.pop3.transfer import MessageEncoder
 
 LINES_PER_WRITE: Final = 500

@@ -8,10 +8,12 @@ from typing import Final
 
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, MessageView, errors
+from mailraft.gateway.common.command_errors import (
+    InvalidCommandError,
+)
 from mailraft.gateway.mailboxes.content import MessageContent
 from mailraft.gateway.mailboxes.flags import SEEN
 from mailraft.gateway.pop3.listing import InboxListing
-from mailraft.gateway.pop3.responses import InvalidCommandError
 from mailraft.v1 import common_pb2
 
 MESSAGES_PER_WRITE: Final = 1_000

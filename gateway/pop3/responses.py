@@ -1,14 +1,33 @@
-"""The status lines of POP3, and the errors that result in a negative response."""
+"""The status lines and the response codes of POP3."""
 
 from __future__ import annotations
 
 from typing import Final
+
+from mailraft.gateway.common.command_errors import (
+    CommandError,
+    CommandFailedError,
+    InvalidCommandError,
+    SessionEndedError,
+)
+from mailraft.gateway.sessions.login_state import LoginFailure
 
 # These response codes are defined in RFC 2449 section 8 and in RFC 3206.
 AUTH: Final = "AUTH"
 IN_USE: Final = "IN-USE"
 SYS_PERM: Final = "SYS/PERM"
 SYS_TEMP: Final = "SYS/TEMP"
+_LOGIN_ERRORS: Final[dict[LoginFailure, tuple[type[CommandError], str]]] = {
+    LoginFailure.NEEDS_TLS: (InvalidCommandError, AUTH),
+    LoginFailure.UNSUPPORTED: (InvalidCommandError, ""),
+    LoginFailure.MALFORMED: (InvalidCommandError, ""),
+    LoginFailure.WRONG: (CommandFailedError, AUTH),
+    LoginFailure.DENIED: (CommandFailedError, AUTH),
+    LoginFailure.THROTTLED: (CommandFailedError, SYS_TEMP),
+    LoginFailure.UNAVAILABLE: (CommandFailedError, SYS_TEMP),
+    LoginFailure.USER_LIMIT: (SessionEndedError, IN_USE),
+    LoginFailure.ADDRESS_LIMIT: (SessionEndedError, SYS_TEMP),
+}
 
 
 def format_ok(text: str = "") -> bytes:
@@ -16,26 +35,13 @@ def format_ok(text: str = "") -> bytes:
     return f"+OK {text}".rstrip().encode() + b"\r\n"
 
 
-class Pop3Error(Exception):
-    """An error that is sent to the client as a negative status line, with an optional code."""
-
-    def __init__(self, text: str, code: str = "") -> None:
-        super().__init__(text)
-        self.text, self.code = text, code
-
-    def format_response(self) -> bytes:
-        """Return the status line."""
-        code = f"[{self.code}] " if self.code else ""
-        return f"-ERR {code}{self.text}\r\n".encode()
+def format_error(error: CommandError) -> bytes:
+    """Return a negative status line."""
+    code = f"[{error.code}] " if error.code else ""
+    return f"-ERR {code}{error.text}\r\n".encode()
 
 
-class CommandFailedError(Pop3Error):
-    """The command has failed, and the session continues."""
-
-
-class InvalidCommandError(CommandFailedError):
-    """The command is unknown, malformed or not allowed in the current state."""
-
-
-class SessionEndedError(Pop3Error):
-    """The server closes the connection after this response."""
+def create_login_error(failure: LoginFailure, text: str, is_final: bool) -> CommandError:
+    """Return the error that reports a failed login."""
+    error_type, code = _LOGIN_ERRORS[failure]
+    return SessionEndedError(text, code) if is_final else error_type(text, code)

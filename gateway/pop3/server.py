@@ -5,75 +5,62 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from functools import partial
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final
 
 from mailraft.accounts.uidls.uidl_format import UidlFormat
 from mailraft.client import AsyncClient, MailraftError, errors
 from mailraft.gateway.auth.logins import LoginManager
-from mailraft.gateway.common.connection_limit import ConnectionLimit
+from mailraft.gateway.common.command_errors import (
+    CommandError,
+    CommandFailedError,
+    SessionEndedError,
+)
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.common.stream import ConnectionClosedError
 from mailraft.gateway.pop3 import mail_commands, session_commands
 from mailraft.gateway.pop3.connection import Pop3Connection, Pop3ServerState
 from mailraft.gateway.pop3.listing import ListingCache
 from mailraft.gateway.pop3.responses import (
-    IN_USE,
     SYS_PERM,
     SYS_TEMP,
-    CommandFailedError,
-    InvalidCommandError,
-    Pop3Error,
-    SessionEndedError,
+    create_login_error,
+    format_error,
     format_ok,
 )
 from mailraft.gateway.pop3.settings import Pop3Options
+from mailraft.gateway.sessions.dispatcher import CommandDispatcher, CommandSyntax
+from mailraft.gateway.sessions.login_state import ProtocolLogins
 from mailraft.gateway.sessions.registry import SessionRegistry
 
 log = logging.getLogger(__name__)
 
-# The connection is closed after more consecutive invalid commands than this.
-INVALID_COMMANDS_MAX: Final = 20
 _DIGITS_MAX: Final = 20
-
-
-class _CommandSyntax(NamedTuple):
-    """The handler of a command, its arguments, and the state in which it is valid.
-
-    In `arguments`, MESSAGE is a message number, LINES a count, and TEXT the rest of the line.
-    Brackets mark an optional one. `logged_in` is None if the command is valid in both states.
-    """
-
-    handle: Callable[..., Awaitable[None]]
-    arguments: str = ""
-    logged_in: bool | None = True
-
-
+# MESSAGE is a message number, LINES a count, and TEXT the rest of the line.
 _COMMANDS: Final = {
-    "CAPA": _CommandSyntax(session_commands.handle_capa, logged_in=None),
-    "QUIT": _CommandSyntax(session_commands.handle_quit, logged_in=None),
-    "STLS": _CommandSyntax(session_commands.handle_stls, logged_in=False),
-    "USER": _CommandSyntax(session_commands.handle_user, "TEXT", logged_in=False),
-    "PASS": _CommandSyntax(session_commands.handle_pass, "TEXT", logged_in=False),
-    "AUTH": _CommandSyntax(session_commands.handle_auth, "[MECHANISM] [RESPONSE]", logged_in=False),
-    "STAT": _CommandSyntax(mail_commands.handle_stat),
-    "LIST": _CommandSyntax(mail_commands.handle_list, "[MESSAGE]"),
-    "UIDL": _CommandSyntax(mail_commands.handle_uidl, "[MESSAGE]"),
-    "RETR": _CommandSyntax(mail_commands.handle_retr, "MESSAGE"),
-    "TOP": _CommandSyntax(mail_commands.handle_top, "MESSAGE LINES"),
-    "DELE": _CommandSyntax(mail_commands.handle_dele, "MESSAGE"),
-    "RSET": _CommandSyntax(mail_commands.handle_rset),
-    "NOOP": _CommandSyntax(mail_commands.handle_noop),
+    "CAPA": CommandSyntax(session_commands.handle_capa, logged_in=None),
+    "QUIT": CommandSyntax(session_commands.handle_quit, logged_in=None),
+    "STLS": CommandSyntax(session_commands.handle_stls, logged_in=False),
+    "USER": CommandSyntax(session_commands.handle_user, "TEXT", logged_in=False),
+    "PASS": CommandSyntax(session_commands.handle_pass, "TEXT", logged_in=False),
+    "AUTH": CommandSyntax(session_commands.handle_auth, "[MECHANISM] [RESPONSE]", logged_in=False),
+    "STAT": CommandSyntax(mail_commands.handle_stat),
+    "LIST": CommandSyntax(mail_commands.handle_list, "[MESSAGE]"),
+    "UIDL": CommandSyntax(mail_commands.handle_uidl, "[MESSAGE]"),
+    "RETR": CommandSyntax(mail_commands.handle_retr, "MESSAGE"),
+    "TOP": CommandSyntax(mail_commands.handle_top, "MESSAGE LINES"),
+    "DELE": CommandSyntax(mail_commands.handle_dele, "MESSAGE"),
+    "RSET": CommandSyntax(mail_commands.handle_rset),
+    "NOOP": CommandSyntax(mail_commands.handle_noop),
 }
 
 
-class Pop3Server:
+class Pop3Server(CommandDispatcher[Pop3Connection, bytes]):
     """Serves the inboxes of a mail store's accounts over POP3.
 
     The server keeps no persistent state, so any number of servers can run for one cluster.
     """
+
+    commands, temporary_code = _COMMANDS, SYS_TEMP
 
     def __init__(
         self,
@@ -85,109 +72,54 @@ class Pop3Server:
         *,
         sessions: SessionRegistry | None = None,
     ) -> None:
-        def create_limit(maximum: int, description: str, code: str) -> ConnectionLimit:
-            return ConnectionLimit(maximum, description, partial(SessionEndedError, code=code))
-
-        per_address_max = options.connections_per_address_max
         self._shared = Pop3ServerState(
             client,
-            logins,
+            ProtocolLogins("pop3", logins, options, sessions, create_login_error),
             options,
             tls,
             metrics or GatewayMetrics(),
-            sessions or SessionRegistry(),
             ListingCache(UidlFormat(options.uidl_format), options.cache_bytes),
-            create_limit(options.connections_per_user_max, "connections of this user", IN_USE),
-            create_limit(per_address_max, "connections from this address", SYS_TEMP),
-            create_limit(per_address_max, "pending logins from this address", SYS_TEMP),
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one POP3 connection until the client or the server closes it."""
-        connection = Pop3Connection(self._shared, reader, writer)
-        try:
-            # Many connections end because the client disconnects, which is not an error.
-            with suppress(ConnectionClosedError, OSError):
-                await self._serve_commands(connection)
-            connection.ended = True
-            await connection.store_seen_flags()  # Dovecot does this without a QUIT too.
-        except asyncio.CancelledError:
-            if not (connection.ended or connection.is_mid_response or writer.is_closing()):
-                writer.write(_describe_cancellation(connection).format_response())
-            raise
-        finally:
-            connection.release()
+        await self.serve_connection(Pop3Connection(self._shared, reader, writer))
 
-    async def _serve_commands(self, connection: Pop3Connection) -> None:
-        try:
-            connection.enter_authorization_state()
-            await connection.write(format_ok("mailraft ready"))
-            invalid_commands = 0
-            while not connection.ended:
-                try:
-                    await self._serve_command(connection)
-                    invalid_commands = 0
-                except CommandFailedError as error:
-                    invalid_commands += isinstance(error, InvalidCommandError)
-                    if connection.is_mid_response:
-                        return  # Without the final dot, the client discards what it has received.
-                    if invalid_commands > INVALID_COMMANDS_MAX:
-                        raise SessionEndedError("Too many invalid commands") from None
-                    await connection.write(error.format_response())
-        except SessionEndedError as error:
-            if not connection.is_mid_response:
-                await connection.write(error.format_response())
+    def format_greeting(self, connection: Pop3Connection) -> bytes:
+        return format_ok("mailraft ready")
 
-    async def _serve_command(self, connection: Pop3Connection) -> None:
-        """Read and run one command. Raises Pop3Error if its response is to be negative."""
+    async def read_command(self, connection: Pop3Connection) -> tuple[str, bytes]:
         keyword, _, rest = (await connection.read_line()).partition(b" ")
-        name, commands = keyword.upper().decode("latin-1"), self._shared.metrics.pop3_commands
+        return keyword.upper().decode("latin-1"), rest
+
+    def parse_arguments(self, syntax: CommandSyntax, raw: bytes) -> Sequence[object] | None:
+        words = [raw] if syntax.arguments == "TEXT" else raw.split()
+        if not syntax.accepts_count(len(words)):
+            return None
+        if "MESSAGE" not in syntax.arguments:
+            return words
+        is_numeric = all(each.isdigit() and len(each) <= _DIGITS_MAX for each in words)
+        return [int(each) for each in words] if is_numeric else None
+
+    async def execute(
+        self, connection: Pop3Connection, name: str, arguments: Sequence[object]
+    ) -> bytes | None:
+        if arguments and isinstance(arguments[0], int):
+            connection.maildrop.check_number(arguments[0])
         try:
-            if name not in _COMMANDS:
-                name = "unknown"
-                raise InvalidCommandError("Unknown command")
-            await _execute(connection, name, rest)
-        except Pop3Error as error:
-            commands.labels(name, "UNAVAILABLE" if error.code == SYS_TEMP else "ERR").inc()
-            raise
-        commands.labels(name, "OK").inc()
+            return await _COMMANDS[name].handle(connection, *arguments)
+        except MailraftError as error:
+            raise _convert_store_error(name, error) from None
+
+    def format_error(self, error: CommandError) -> bytes:
+        return format_error(error)
+
+    def count_command(self, name: str, error: CommandError | None) -> None:
+        outcome = "OK" if error is None else "UNAVAILABLE" if error.code == SYS_TEMP else "ERR"
+        self._shared.metrics.pop3_commands.labels(name, outcome).inc()
 
 
-def _describe_cancellation(connection: Pop3Connection) -> Pop3Error:
-    if connection.session is not None and connection.session.end_reason:
-        return SessionEndedError(connection.session.end_reason)
-    return SessionEndedError("Server shutting down", SYS_TEMP)
-
-
-async def _execute(connection: Pop3Connection, name: str, rest: bytes) -> None:
-    command = _COMMANDS[name]
-    if command.logged_in not in (None, connection.session is not None):
-        state = "before" if connection.session is None else "after"
-        raise InvalidCommandError(f"{name} is not allowed {state} login")
-    arguments = _parse_arguments(name, rest)
-    if "MESSAGE" in command.arguments and arguments:
-        connection.maildrop.check_number(int(arguments[0]))
-    try:
-        await command.handle(connection, *arguments)
-    except MailraftError as error:
-        raise _convert_store_error(name, error) from None
-
-
-def _parse_arguments(name: str, rest: bytes) -> list[int | bytes]:
-    """Return the arguments of a command. Raises InvalidCommandError if they are malformed."""
-    syntax = _COMMANDS[name].arguments
-    if syntax == "TEXT":
-        return [rest]
-    words, names = rest.split(), syntax.split()
-    is_numeric = "MESSAGE" in syntax
-    if not sum(not each.startswith("[") for each in names) <= len(words) <= len(names) or (
-        is_numeric and not all(each.isdigit() and len(each) <= _DIGITS_MAX for each in words)
-    ):
-        raise InvalidCommandError(f"Invalid arguments; expected: {name} {syntax}".strip())
-    return [int(each) if is_numeric else each for each in words]
-
-
-def _convert_store_error(command: str, error: MailraftError) -> Pop3Error:
+def _convert_store_error(command: str, error: MailraftError) -> CommandError:
     if isinstance(error, errors.AccountNotFoundError):
         return SessionEndedError("The account was deleted", SYS_PERM)
     if isinstance(error, errors.UidValidityMismatchError):

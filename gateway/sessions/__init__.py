@@ -1,1 +1,1 @@
-"""The authenticated connections of a gateway, which an administrator can list and end."""
+"""The sessions of mail clients, from their login until they or an administrator end them."""

@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from base64 import b64encode
-from collections.abc import Awaitable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from mailraft.gateway.auth import sasl
-from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.auth.logins import (
     AuthenticatedUser,
-    AuthenticationError,
-    AuthorizationError,
-    LoginCredentials,
-    LoginThrottledError,
 )
 from mailraft.gateway.common.stream import has_buffered_data
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.imap.grammar.parser import decode_base64
-from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES, FAILED_LOGINS_MAX
+from mailraft.gateway.imap.settings import BEFORE_LOGIN_MAX_BYTES
 from mailraft.gateway.mailboxes.defaults import create_default_mailboxes
-from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError, NoError
+from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError, ImapError, NoError
+from mailraft.gateway.sessions.login_state import LoginFailure
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Handler, ImapConnection
@@ -42,6 +34,16 @@ _ENABLED_BY = {
     "IMAP4REV2": {"IMAP4REV2"},
     "UTF8=ACCEPT": {"UTF8=ACCEPT"},
 }
+_LOGIN_RESPONSE_CODES = {
+    LoginFailure.NEEDS_TLS: "PRIVACYREQUIRED",
+    LoginFailure.UNSUPPORTED: "CANNOT",
+    LoginFailure.WRONG: "AUTHENTICATIONFAILED",
+    LoginFailure.DENIED: "AUTHORIZATIONFAILED",
+    LoginFailure.THROTTLED: "UNAVAILABLE",
+    LoginFailure.UNAVAILABLE: "UNAVAILABLE",
+    LoginFailure.USER_LIMIT: "LIMIT",
+    LoginFailure.ADDRESS_LIMIT: "LIMIT",
+}
 
 
 def format_capabilities(connection: ImapConnection) -> str:
@@ -55,15 +57,21 @@ def format_capabilities(connection: ImapConnection) -> str:
         return " ".join(words)
     if connection.settings.tls and not connection.encrypted:
         words.append("STARTTLS")
-    if _may_log_in(connection):
-        words += [f"AUTH={each}" for each in sasl.list_mechanisms(connection.shared.logins)]
+    if connection.login.is_allowed:
+        words += [f"AUTH={each}" for each in connection.login.mechanisms]
     else:
         words.append("LOGINDISABLED")
     return " ".join(words)
 
 
-def _may_log_in(connection: ImapConnection) -> bool:
-    return connection.peer.may_send_password(connection.settings.plain_login)
+def create_login_error(failure: LoginFailure, text: str, is_final: bool) -> ImapError:
+    """Return the error that reports a failed login, with its response code from RFC 5530."""
+    if is_final:
+        return ByeError(text, "UNAVAILABLE" if failure is LoginFailure.THROTTLED else "")
+    if failure is LoginFailure.MALFORMED:
+        return BadError(text)
+    text = "Authorization failed" if failure is LoginFailure.DENIED else text
+    return NoError(text, _LOGIN_RESPONSE_CODES[failure])
 
 
 async def _handle_capability(connection: ImapConnection, _: c.CapabilityCommand) -> str:
@@ -115,62 +123,36 @@ async def _handle_compress(connection: ImapConnection, _: c.CompressCommand) -> 
 
 async def _handle_login(connection: ImapConnection, command: c.LoginCommand) -> str:
     _check_login_allowed(connection)
-    credentials = LoginCredentials(command.name, command.password)
-    return await _log_in(
-        connection, connection.shared.logins.log_in(credentials, connection.address, "imap")
-    )
+    user = await connection.login.verify_password(command.name, command.password)
+    return await _log_in(connection, user)
 
 
 async def _handle_authenticate(connection: ImapConnection, command: c.AuthenticateCommand) -> str:
     """Run AUTHENTICATE (RFC 9051 section 6.2.2)."""
     _check_login_allowed(connection)
-    exchange = sasl.SaslExchange(connection.shared.logins, partial(_send_challenge, connection))
-    attempt = exchange.run(command.mechanism, command.initial, connection.address, "imap")
-    try:
-        return await _log_in(connection, attempt)
-    except sasl.UnsupportedMechanismError as error:
-        raise NoError(str(error), "CANNOT") from None
-    except sasl.MalformedResponseError as error:
-        raise BadError(str(error)) from None
+    send_challenge = partial(_send_challenge, connection)
+    user = await connection.login.run_sasl(command.mechanism, command.initial, send_challenge)
+    return await _log_in(connection, user)
 
 
 async def _send_challenge(connection: ImapConnection, challenge: bytes) -> bytes:
-    """Send a SASL challenge and return the client's decoded response."""
-    connection.out.write_line("+ ", b64encode(challenge).decode())
+    connection.out.write_line("+ ", challenge.decode())
     await connection.out.flush()
     try:
         async with asyncio.timeout(connection.settings.login_timeout_s):
-            line = await connection.reader.read_line(BEFORE_LOGIN_MAX_BYTES)
+            return await connection.reader.read_line(BEFORE_LOGIN_MAX_BYTES)
     except TimeoutError:
         raise ByeError("Timeout during authentication") from None
-    if line == b"*":
-        raise BadError("Authentication canceled")
-    return decode_base64(line)
 
 
 def _check_login_allowed(connection: ImapConnection) -> None:
     if connection.account:
         raise BadError("Already logged in")
-    if not _may_log_in(connection):
-        raise NoError("Plaintext authentication requires TLS", "PRIVACYREQUIRED")
+    connection.login.require_tls()
 
 
-async def _log_in(connection: ImapConnection, attempt: Awaitable[AuthenticatedUser]) -> str:
-    try:
-        login = await attempt
-    except BackendUnavailableError:
-        raise NoError("Temporary authentication failure, try again later", "UNAVAILABLE") from None
-    except AuthenticationError as error:
-        connection.failed_logins += 1
-        throttled = isinstance(error, LoginThrottledError)
-        if connection.failed_logins >= FAILED_LOGINS_MAX:
-            raise ByeError("Too many failed logins", "UNAVAILABLE" if throttled else "") from None
-        if throttled:
-            raise NoError("Too many failed logins, try again later", "UNAVAILABLE") from None
-        if isinstance(error, AuthorizationError):
-            raise NoError("Authorization failed", "AUTHORIZATIONFAILED") from None
-        raise NoError("Authentication failed", "AUTHENTICATIONFAILED") from None
-    connection.log_in(login)
+async def _log_in(connection: ImapConnection, user: AuthenticatedUser) -> str:
+    connection.log_in(user)
     if connection.settings.default_mailboxes:
         await create_default_mailboxes(connection.mail, connection.account)
     return f"[CAPABILITY {format_capabilities(connection)}] Logged in"

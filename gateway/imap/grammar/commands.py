@@ -42,7 +42,7 @@ class StartTlsCommand:
 class AuthenticateCommand:
     """The AUTHENTICATE command (RFC 9051 section 6.2.2).
 
-    `initial` is the decoded initial response, or None if the client waits for a challenge.
+    `initial` is the initial response in base64, or None if the client waits for a challenge.
     """
 
     mechanism: str

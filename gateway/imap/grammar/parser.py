@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import binascii
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -83,18 +82,8 @@ def _parse_login(scanner: CommandScanner) -> c.Command:
 
 
 def _parse_authenticate(scanner: CommandScanner) -> c.Command:
-    mechanism, initial = scanner.read_atom(), None
-    if scanner.skip(b" "):
-        initial = b"" if scanner.skip(b"=") else decode_base64(scanner.read_astring())
-    return c.AuthenticateCommand(mechanism, initial)
-
-
-def decode_base64(line: bytes) -> bytes:
-    """Decode a base64 SASL response. Raises BadError if the encoding is invalid."""
-    try:
-        return binascii.a2b_base64(line, strict_mode=True)
-    except binascii.Error:
-        raise BadError("Invalid base64 data in the authentication response") from None
+    mechanism = scanner.read_atom()
+    return c.AuthenticateCommand(mechanism, scanner.read_astring() if scanner.skip(b" ") else None)
 
 
 def _parse_enable(scanner: CommandScanner) -> c.Command:

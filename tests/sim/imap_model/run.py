@@ -21,7 +21,6 @@ from tests.sim.imap_model.scenario import Scenario
 import imap_gateway
 from mailraft.client import AsyncClient
 from mailraft.gateway.imap import ImapSettings
-from mailraft.gateway.imap.settings import CACHE_BYTES
 
 STEPS = 500
 LOG_LINES = 60
@@ -42,7 +41,7 @@ async def run_scenario(directory: Path, seed: int, steps: int, report: ModelRepo
     """Run one scenario on a new node, and add its checks and faults to the report."""
     # Some seeds exceed one page of changes and one write batch, and some evict the indexes.
     initial_messages = 1_200 if seed % 16 == 15 else 12
-    cache_bytes = 20_000 if seed % 4 == 2 else CACHE_BYTES
+    cache_bytes = 20_000 if seed % 4 == 2 else ImapSettings().cache_bytes
     settings = ImapSettings(plain_login=True, default_mailboxes=False, cache_bytes=cache_bytes)
     handler = _LoggedErrors(report, seed)
     async with (

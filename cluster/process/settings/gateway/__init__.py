@@ -6,7 +6,7 @@ A feature contributes either a base class of GatewaySettings or a field that is 
 from __future__ import annotations
 
 from mailraft.cluster.process.settings.gateway.general import GeneralSettings
-from mailraft.cluster.process.settings.gateway.imap import ImapSettings
+from mailraft.cluster.process.settings.gateway.imap import ImapServerSettings
 from mailraft.cluster.process.settings.gateway.listeners import ListenerSettings
 from mailraft.cluster.process.settings.gateway.logins import LoginSettings
 from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
@@ -26,7 +26,7 @@ class GatewaySettings(
     FilteringSettings,
     ManageSieveSettings,
     Pop3Settings,
-    ImapSettings,
+    ImapServerSettings,
     PostfixSettings,
     GeneralSettings,
 ):

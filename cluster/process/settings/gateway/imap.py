@@ -6,11 +6,14 @@ from typing import Self
 
 from pydantic import Field, model_validator
 
-from mailraft.cluster.process.settings.fields import MIB, ListenerAddress, Size, is_local_listener
+from mailraft.cluster.process.settings.fields import ListenerAddress, Size, is_local_listener
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
+from mailraft.gateway.imap.settings import ImapOptions
+
+_DEFAULTS = ImapOptions()
 
 
-class ImapSettings(TlsSettings):
+class ImapServerSettings(TlsSettings):
     """The settings for IMAP."""
 
     imap_address: ListenerAddress = ""
@@ -20,24 +23,26 @@ class ImapSettings(TlsSettings):
     """
     imaps_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to serve IMAP with implicit TLS; disabled if empty."""
-    imap_cache_bytes: Size = Field(default=128 * MIB, ge=0)
+    imap_cache_bytes: Size = Field(default=_DEFAULTS.cache_bytes, ge=0)
     """Size of the cache for flags, envelopes and other metadata of recently read mailboxes, in
     bytes. One mailbox may use up to half of it.
     """
-    imap_connections_max: int = Field(default=10_000, ge=1, le=10_000)
+    imap_connections_max: int = Field(default=_DEFAULTS.connections_max, ge=1, le=10_000)
     """Maximum number of IMAP connections; further ones receive an error and are closed.
 
     To serve more, run more gateways. Connections from mail servers are limited by
     `connections_max`.
     """
-    imap_connections_per_user_max: int = Field(default=200, ge=0)
+    imap_connections_per_user_max: int = Field(default=_DEFAULTS.connections_per_user_max, ge=0)
     """Maximum number of IMAP connections per account to this gateway; 0 means no limit."""
-    imap_connections_per_address_max: int = Field(default=5_000, ge=0)
+    imap_connections_per_address_max: int = Field(
+        default=_DEFAULTS.connections_per_address_max, ge=0
+    )
     """Maximum number of IMAP connections per client IP address to this gateway; 0 means no limit.
 
     All users of a webmail server share its address.
     """
-    default_mailboxes: bool = True
+    default_mailboxes: bool = _DEFAULTS.default_mailboxes
     """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first IMAP
     login, or before that if a Sieve script or an address extension applies to a delivery."""
 
@@ -55,3 +60,16 @@ class ImapSettings(TlsSettings):
         this host.
         """
         return is_local_listener(self.imap_address)
+
+    def build_imap_options(self) -> ImapOptions:
+        """Return the options of the IMAP server."""
+        return ImapOptions(
+            address=self.imap_address,
+            tls_address=self.imaps_address,
+            plain_login=self.plain_login,
+            cache_bytes=self.imap_cache_bytes,
+            default_mailboxes=self.default_mailboxes,
+            connections_max=self.imap_connections_max,
+            connections_per_user_max=self.imap_connections_per_user_max,
+            connections_per_address_max=self.imap_connections_per_address_max,
+        )

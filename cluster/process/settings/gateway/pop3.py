@@ -6,10 +6,12 @@ from typing import Self
 
 from pydantic import Field, field_validator, model_validator
 
-from mailraft.accounts.uidls.uidl_format import DEFAULT_FORMAT, UidlFormat
-from mailraft.cluster.process.settings.fields import MIB, ListenerAddress, Size, is_local_listener
+from mailraft.accounts.uidls.uidl_format import UidlFormat
+from mailraft.cluster.process.settings.fields import ListenerAddress, Size, is_local_listener
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.gateway.pop3.settings import Pop3Options
+
+_DEFAULTS = Pop3Options()
 
 
 class Pop3Settings(TlsSettings):
@@ -25,23 +27,25 @@ class Pop3Settings(TlsSettings):
 
     The standard port is 995.
     """
-    pop3_uidl_format: str = DEFAULT_FORMAT
+    pop3_uidl_format: str = _DEFAULTS.uidl_format
     """Format of POP3 UIDLs, as in Dovecot. It must contain `%u` and `%v`.
 
     It must be the same on all gateways. After a change, clients retrieve their mail again.
     """
-    pop3_no_flag_updates: bool = False
+    pop3_no_flag_updates: bool = _DEFAULTS.no_flag_updates
     """Do not mark the messages that POP3 clients retrieve as seen."""
-    pop3_cache_bytes: Size = Field(default=64 * MIB, ge=0)
+    pop3_cache_bytes: Size = Field(default=_DEFAULTS.cache_bytes, ge=0)
     """Size of the cache for the sizes and UIDLs of recently listed inboxes, in bytes.
 
     A message takes 8 bytes, and more if it has a saved UIDL.
     """
-    pop3_connections_max: int = Field(default=1_000, ge=1)
+    pop3_connections_max: int = Field(default=_DEFAULTS.connections_max, ge=1)
     """Maximum number of POP3 connections, each of which may hold a few MiB of a message."""
-    pop3_connections_per_user_max: int = Field(default=20, ge=0)
+    pop3_connections_per_user_max: int = Field(default=_DEFAULTS.connections_per_user_max, ge=0)
     """Maximum number of POP3 connections per account to this gateway; 0 means no limit."""
-    pop3_connections_per_address_max: int = Field(default=200, ge=0)
+    pop3_connections_per_address_max: int = Field(
+        default=_DEFAULTS.connections_per_address_max, ge=0
+    )
     """Maximum number of POP3 connections per client IP address to this gateway; 0 means no
     limit.
     """

@@ -56,7 +56,7 @@ async def read_command(data: bytes, max_bytes: int = 1000) -> list[bytes]:
 def test_commands_are_parsed() -> None:
     """Quoted strings, sets, lists and sections are parsed as RFC 9051 section 9 defines them."""
     assert parse([COMMANDS[0]]) == c.LoginCommand('al"ice', "secret")
-    assert parse([COMMANDS[1]]) == c.AuthenticateCommand("PLAIN", b"\0alice\0secret")
+    assert parse([COMMANDS[1]]) == c.AuthenticateCommand("PLAIN", b"AGFsaWNlAHNlY3JldA==")
     fetch = parse([COMMANDS[5]])
     assert isinstance(fetch, c.FetchCommand)
     assert (fetch.numbers.ranges, fetch.numbers.by_uid) == (((1, STAR), (7, 7)), True)

@@ -12,8 +12,8 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.auth import throttle
 from mailraft.gateway.imap import ImapSettings
 from mailraft.gateway.imap.grammar import parser
-from mailraft.gateway.imap.settings import FAILED_LOGINS_MAX
 from mailraft.gateway.mailboxes.imap_errors import BadError
+from mailraft.gateway.sessions.login_state import FAILED_LOGINS_MAX
 from mailraft.passwords import hashes as passwords
 
 

@@ -13,7 +13,8 @@ from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.managesieve.server import ManageSieveServer
-from mailraft.gateway.managesieve.settings import ManageSieveSettings
+from mailraft.gateway.managesieve.settings import ManageSieveOptions
+from mailraft.sieve import Limits
 from managesieve_client import PASSWORD_HASH, ManageSieveTestClient, connect
 
 
@@ -30,10 +31,12 @@ async def start_server(store: AsyncClient) -> AsyncIterator[Callable[..., Awaita
     """Yield a function that starts a ManageSieve server with some settings and returns its port."""
     async with AsyncExitStack() as stack:
 
-        async def start(**values: Any) -> int:
-            settings = ManageSieveSettings(**{"redirects_max": 4, "plain_login": True, **values})
+        async def start(tls: Any = None, **values: Any) -> int:
+            options = ManageSieveOptions(**{"plain_login": True, **values})
             logins = LoginManager(store, AddressResolver(store))
-            server = ManageSieveServer(store, logins, settings)
+            server = ManageSieveServer(
+                store, logins, options, tls, sieve_limits=Limits(max_redirects=4)
+            )
             return await stack.enter_async_context(run_listener(server.serve))
 
         yield start

@@ -17,7 +17,7 @@ from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, 
 from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.managesieve.server import ManageSieveServer
-from mailraft.gateway.managesieve.settings import ManageSieveSettings
+from mailraft.gateway.managesieve.settings import ManageSieveOptions
 from managesieve_client import PASSWORD_HASH, connect
 
 SCRIPT = 'require "fileinto";\r\nfileinto "Grüße";\r\n'.encode()
@@ -163,7 +163,7 @@ async def test_scripts_need_feature_level_4(tmp_path):
         await store.create_account("alice")
         await store.set_password("alice", PASSWORD_HASH)
         logins = LoginManager(store, AddressResolver(store))
-        server = ManageSieveServer(store, logins, ManageSieveSettings(4, plain_login=True))
+        server = ManageSieveServer(store, logins, ManageSieveOptions(plain_login=True))
         async with run_listener(server.serve) as port, connect(port) as sieve:
             assert await sieve.ok("LISTSCRIPTS") == []
             assert "upgrade finalize" in (await sieve('PUTSCRIPT "a"', SCRIPT)).text
