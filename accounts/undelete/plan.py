@@ -16,6 +16,8 @@ from mailraft.wire import errors, feature_levels, tokens
 # All planned messages are in memory, so only the beginning of each subject is kept.
 SUBJECT_MAX_CHARS: Final = 200
 PAGE_SIZE: Final = 250
+# A page waits until the store has emptied a large mailbox that was deleted a moment ago.
+PAGE_DEADLINE_S: Final = 300.0
 
 
 class PlannedMessage(NamedTuple):
@@ -114,7 +116,9 @@ async def _list_messages(
             if mailbox_id in tree.deleted:
                 first_modseq = tree.deleted[mailbox_id].deleted_modseq
         selector = message_service_pb2.ExpungedSince(mailbox_id=mailbox_id, from_ms=since_ms or 0)
-        listing = client.list_expunged_messages(account_id, selector, page_size=PAGE_SIZE)
+        listing = client.list_expunged_messages(
+            account_id, selector, page_size=PAGE_SIZE, deadline_s=PAGE_DEADLINE_S
+        )
         async for expunged in listing:
             if expunged.expunged_modseq >= first_modseq:
                 yield expunged

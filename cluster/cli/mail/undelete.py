@@ -47,7 +47,7 @@ async def undelete(
     """Restore expunged messages and deleted mailboxes.
 
     The messages keep their IDs and their order, and get new UIDs. A deleted mailbox is created
-    again, unless a mailbox of that name exists. The quota does not limit the restore. A dry run
+    again, unless a mailbox of that name exists. The account may end up above its quota. A dry run
     lists the mailboxes and the subjects. Once the undelete window (seven days by default) has
     passed, mail can be restored only from a backup. Exits with status 4 if nothing was found.
 
