@@ -2,7 +2,7 @@
 
 An address goes to the most specific name that matches it, so `anna@example.org` takes mail and
 logins from `anna`, and so do `anna+lists` and `Anna`. Catch-all aliases are left out, because they
-are meant to give way to every other name.
+are meant to yield to every other name.
 """
 
 from __future__ import annotations
