@@ -162,6 +162,11 @@ class User:
         messages = await self.list_messages(path)
         return [await self.store.fetch_body(self.name, each.id) for each in messages]
 
+    async def has_empty_queue(self) -> bool:
+        """Return whether the account has no outgoing mail."""
+        account = await self.store.get_account(self.name, consistency=Consistency.LINEARIZABLE)
+        return "queue/smtp" not in account.document_collections
+
     async def read_errors(self) -> list[str]:
         """Return the messages of the recorded failures."""
         return [each.message for each in await read_failures(self.store, self.name)]

@@ -20,6 +20,7 @@ from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.sieve import Settings
 from postfix_instance import Postfix, run_postfix
+from scripted_relay import wait_until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -36,14 +37,14 @@ class Site:
     postfix: Postfix
     relay: RecordingRelay
 
-    async def send(self, recipient: str, *parameters: str, sender: str = SENDER) -> None:
+    async def send(self, recipient: str, *parameters: str, content: bytes = b"") -> None:
         """Send a message from outside, and wait until Postfix has delivered it."""
         options = ["ENVID=id+2B1", *([] if recipient.isascii() else ["SMTPUTF8"])]
-        content = f"To: {recipient}\r\nSubject: hello\r\n\r\ntext\r\n".encode()
+        content = content or f"To: {recipient}\r\nSubject: hello\r\n\r\ntext\r\n".encode()
 
         def submit() -> None:
             with smtplib.SMTP("127.0.0.1", self.postfix.smtp_port, "client", 30) as smtp:
-                smtp.sendmail(sender, [recipient], content, options, parameters)
+                smtp.sendmail(SENDER, [recipient], content, options, parameters)
 
         await asyncio.to_thread(submit)
         await self.postfix.wait_for_empty_queue()
@@ -115,3 +116,19 @@ async def test_success_notification(store: AsyncClient, site: Site) -> None:
     of_message, of_recipient = report.get_payload(1).get_payload()
     assert (of_message["Original-Envelope-Id"], of_recipient["Action"]) == ("id+1", "delivered")
     assert site.postfix.relayed == []
+
+
+async def test_colleagues_forward_once(store: AsyncClient, site: Site) -> None:
+    """A message without Message-ID and Date is recognized after Postfix has completed it."""
+    users = [await User.create(store) for _ in range(3)]
+    for user in users:
+        others = "".join(f'redirect :copy "{each.address}";' for each in users if each is not user)
+        await user.save('require "copy";' + others)
+    await site.send(users[0].address)
+    for _ in range(6):
+        envelope, content = await site.relay.receive()
+        await site.send(envelope.recipient, content=content)
+    # A redirect is queued before the reply to Postfix, so a seventh is either queued or sent.
+    for user in users:
+        await wait_until(user.has_empty_queue)
+    assert site.relay.sent.empty()

@@ -41,11 +41,7 @@ def allow_many() -> FilterOptions:
     )
 
 
-async def is_queue_empty(user: User) -> bool:
-    """Return whether the account has no outgoing mail."""
-    return "queue/smtp" not in (await user.store.get_account(user.name)).document_collections
-
-
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "edit"),
     [
@@ -147,7 +143,7 @@ async def test_one_hundred_redirects(tmp_path: Path, level: int, lines: int) -> 
             envelope, content = await relay.receive()
             assert content.endswith(body + b"\r\n")
             recipients.append(envelope.recipient)
-        await wait_until(lambda: is_queue_empty(user))
+        await wait_until(user.has_empty_queue)
         assert sorted(recipients) == sorted(MANY)
         assert relay.sent.empty()
 
@@ -168,7 +164,7 @@ async def test_a_shared_entry_tracks_each_recipient(
         smtp = SmtpRelay(relay.address)
         async with run_filtering_gateway(node, allow_many(), smtp) as gateway:
             await gateway.send(make_message(), user.address)
-            await wait_until(lambda: is_queue_empty(user))
+            await wait_until(user.has_empty_queue)
             await wait_until(user.read_errors)
         [stored], [error] = await user.fetch(), await user.read_errors()
     attempts = [each[9:-1] for each in relay.commands if each.startswith("RCPT")]
