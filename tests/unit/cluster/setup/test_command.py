@@ -159,6 +159,19 @@ def test_postfix_lists_keep_the_entries_of_mailraft(admin: Administrator) -> Non
     assert main["virtual_alias_domains"] == "alias.example"
 
 
+@pytest.mark.parametrize(("table", "value"), [("gateway", ""), ("gateway", "+-"), ("postfix", "-")])
+def test_the_delimiter_reaches_postfix_and_the_gateway(
+    admin: Administrator, table: str, value: str
+) -> None:
+    """Postfix and the gateway split addresses alike, whichever table sets the delimiter."""
+    admin.create(*name_hosts(1), f"--set={table}.recipient_delimiter={value}")
+    host, bundle = LoopbackHost(admin.home / "host", 1), admin.open_bundle("mail1")
+    host.install(bundle, kinds=())
+    gateway = settings.load(settings.GatewaySettings, host.locate("/etc/mailraft/gateway.toml"))
+    assert bundle.manifest.postfix_main["recipient_delimiter"] == value
+    assert gateway.recipient_delimiter == value
+
+
 def test_gateways_cannot_share_a_unix_socket(admin: Administrator) -> None:
     """The second gateway would take the socket away from the first."""
     admin.create(*name_hosts(1), "--set=gateway.imap_address=/run/mailraft/imap")
