@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, DocumentChange, PutDocument, errors
@@ -10,17 +11,22 @@ from mailraft.wire import limits
 
 
 async def write_in_batches(
-    client: AsyncClient, account_id: str, changes: Iterable[DocumentChange]
+    client: AsyncClient,
+    account_id: str,
+    changes: Iterable[DocumentChange],
+    *,
+    write: Callable[[Sequence[DocumentChange]], Awaitable[object]] | None = None,
 ) -> int:
     """Apply changes in order, skip those whose precondition fails, and return how many applied.
 
-    The changes are not atomic as a whole.
+    The changes are not atomic as a whole. `write` replaces the call that writes one batch.
     """
+    write = write or partial(write_once, client.write_documents, account_id)
     applied = 0
     for batch in _split(changes):
         while batch:
             try:
-                await write_once(client.write_documents, account_id, list(batch.values()))
+                await write(list(batch.values()))
             except errors.EtagMismatchError as error:
                 del batch[error.metadata["document"]]
             else:

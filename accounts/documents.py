@@ -1,63 +1,122 @@
-"""Classifies an account's documents for the operations that copy them.
+"""The kinds of data that an account has besides mail, and how each operation copies them.
 
-A rename, a restore and an export treat a document by the prefix of its name. Any name that is not
-listed here belongs to an application, and is copied like mail.
+A document belongs to the first kind in `KINDS` that has a prefix of its name. A new kind of account
+data needs a row in that table, or it is treated like the documents of an application.
 """
 
 from __future__ import annotations
 
+import enum
+from dataclasses import dataclass
 from typing import Final
 
 from mailraft.accounts import lessons
 from mailraft.accounts.queue import entries
-from mailraft.accounts.scripts.memory import REJECTED, VACATION
+from mailraft.accounts.scripts import memory
+from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.accounts.uidls import saved_uidls
 
 # These documents record the progress of a restore into their account.
 RESTORE_PREFIX: Final = "restore/"
+# These documents record which messages and documents of their account are copies.
+JOURNAL_PREFIX: Final = "copy/journal/"
+
+
+class Operation(enum.Enum):
+    """An operation that copies the data of an account."""
+
+    RENAME = enum.auto()
+    RESTORE = enum.auto()
+    RESTORE_INTO = enum.auto()  # This is a restore into an account with another name.
+    MIGRATE = enum.auto()  # An import accepts exactly the kinds that an export writes.
+
+
+class Treatment(enum.Enum):
+    """What an operation does with one kind of data."""
+
+    # The target gets the data of the source.
+    COPY = enum.auto()
+    # The data is written where the target has none, and is never replaced or removed.
+    ADD = enum.auto()
+    # The data refers to UIDs or blob ids, and is written anew for those of the target.
+    TRANSLATE = enum.auto()
+    # The data is pending work, which becomes due in the target once the source is deleted.
+    HAND_OVER = enum.auto()
+    # The data is pending work that may have been done since, so the operator must ask for it.
+    ON_REQUEST = enum.auto()
+    # The data is neither written to the target nor removed from it.
+    SKIP = enum.auto()
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class DataKind:
+    """One kind of account data. It has no prefixes if it is not stored in documents."""
+
+    prefixes: tuple[str, ...]
+    rename: Treatment
+    restore: Treatment
+    restore_into: Treatment
+    migrate: Treatment
+
+    def get_treatment(self, operation: Operation) -> Treatment:
+        """Return what an operation does with data of this kind."""
+        treatment: Treatment = getattr(self, operation.name.lower())
+        return treatment
+
+
+_COPY, _ADD, _SKIP = Treatment.COPY, Treatment.ADD, Treatment.SKIP
+_TRANSLATE, _HAND_OVER, _ON_REQUEST = Treatment.TRANSLATE, Treatment.HAND_OVER, Treatment.ON_REQUEST
 _LEARNING_PREFIXES: Final = (lessons.PREFIX, f"{entries.PREFIX}{lessons.KIND}/")
-# These record which vacation replies and quota warnings have been sent.
-_SENT_MAIL_RECORDS: Final = (f"{VACATION}/", "quota/")
+
+KINDS: Final = (
+    SCRIPTS := DataKind((SCRIPTS_PREFIX,), _COPY, _COPY, _COPY, _COPY),
+    # Another account must not start to forward mail because of a restore.
+    ACTIVE_SCRIPT := DataKind((ACTIVE_DOCUMENT,), _COPY, _COPY, _SKIP, _COPY),
+    SIEVE_ERROR_LOG := DataKind((ERRORS_DOCUMENT,), _COPY, _COPY, _SKIP, _COPY),
+    # Without its record, a vacation reply or a quota warning would be sent again.
+    SENT_MAIL_RECORDS := DataKind((f"{memory.VACATION}/", "quota/"), _COPY, _ADD, _SKIP, _COPY),
+    # These records belong to the request ids of deliveries, which a restore does not change.
+    REJECTIONS := DataKind((f"{memory.REJECTED}/",), _COPY, _SKIP, _SKIP, _SKIP),
+    SIEVE_MEMORY := DataKind(("sieve/",), _COPY, _COPY, _SKIP, _COPY),
+    UIDLS := DataKind((saved_uidls.PREFIX,), _TRANSLATE, _TRANSLATE, _SKIP, _TRANSLATE),
+    LESSONS := DataKind(_LEARNING_PREFIXES, _TRANSLATE, _SKIP, _SKIP, _SKIP),
+    QUEUED_MAIL := DataKind((entries.PREFIX,), _HAND_OVER, _ON_REQUEST, _ON_REQUEST, _SKIP),
+    PROGRESS := DataKind((JOURNAL_PREFIX, "rename/"), _SKIP, _SKIP, _SKIP, _SKIP),
+    RESTORE_MARKERS := DataKind((RESTORE_PREFIX,), _COPY, _SKIP, _SKIP, _SKIP),
+    # The letter case of keywords is stored in attributes of the INBOX.
+    KEYWORD_SPELLINGS := DataKind((), _COPY, _ADD, _ADD, _ADD),
+    # Passwords are migrated by `account export` and `account import`, apart from the mail.
+    PASSWORDS := DataKind((), _COPY, _ADD, _SKIP, _SKIP),
+    APPLICATION_DOCUMENTS := DataKind(("",), _COPY, _COPY, _COPY, _COPY),
+)
+
+
+def get_kind(name: str) -> DataKind:
+    """Return the kind of data that a document with this name holds."""
+    return next(each for each in KINDS if name.startswith(each.prefixes))
 
 
 def is_portable(name: str) -> bool:
-    """Return whether a restore or an export may copy a document while the original may exist.
-
-    A copy of any other document would repeat pending work, or describe another account. The
-    records of rejections belong to the request ids of deliveries, which a restore does not change.
-    """
-    prefixes = (entries.PREFIX, lessons.PREFIX, RESTORE_PREFIX, f"{REJECTED}/")
-    return not (name.startswith(prefixes) or is_uidl_document(name))
+    """Return whether an export writes a document as it is, and an import accepts it."""
+    return get_kind(name).migrate is Treatment.COPY
 
 
 def is_uidl_document(name: str) -> bool:
     """Return whether a document holds POP3 UIDLs, which refer to the UIDs of their own account."""
-    return name.startswith(saved_uidls.PREFIX)
+    return get_kind(name) is UIDLS
 
 
 def is_learning_document(name: str) -> bool:
     """Return whether a document belongs to spam learning, whose lessons refer to blob ids."""
-    return name.startswith(_LEARNING_PREFIXES)
+    return get_kind(name) is LESSONS
 
 
 def is_queued_mail(name: str) -> bool:
     """Return whether a document is the queue entry of an outgoing mail, as opposed to a chunk."""
-    is_entry = name.startswith(entries.PREFIX) and name.count("/") == 2
-    return is_entry and not is_learning_document(name)
-
-
-def is_sent_mail_record(name: str) -> bool:
-    """Return whether removing a document could make a gateway send an automatic mail again."""
-    return name.startswith(_SENT_MAIL_RECORDS)
+    return get_kind(name) is QUEUED_MAIL and name.count("/") == 2
 
 
 def is_script_document(name: str) -> bool:
     """Return whether a document is a Sieve script or names the active script."""
     return name.startswith(SCRIPTS_PREFIX) or name == ACTIVE_DOCUMENT
-
-
-def is_delivery_state(name: str) -> bool:
-    """Return whether a document determines or records how its own account receives mail."""
-    is_sieve_state = name.startswith("sieve/") and not name.startswith(SCRIPTS_PREFIX)
-    return is_sieve_state or is_sent_mail_record(name)

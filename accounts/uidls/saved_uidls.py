@@ -47,7 +47,8 @@ def format_prefix(uid_validity: int) -> str:
     return f"{PREFIX}{uid_validity}-"
 
 
-def _format_name(uid_validity: int, uid: int) -> str:
+def format_name(uid_validity: int, uid: int) -> str:
+    """Return the name of the document that holds the UIDL of the message with this UID."""
     # The padding makes the order of the names that of the UIDs.
     return f"{format_prefix(uid_validity)}{uid // UIDS_PER_DOCUMENT:07d}"
 
@@ -109,7 +110,7 @@ async def save_uidls(
     """
     blocks: dict[str, dict[int, SavedUidl]] = {}
     for uid, entry in entries.items():
-        blocks.setdefault(_format_name(uid_validity, uid), {})[uid] = entry
+        blocks.setdefault(format_name(uid_validity, uid), {})[uid] = entry
     names = list(blocks)
     for start in range(0, len(names), _DOCUMENTS_PER_CALL):
         batch = names[start : start + _DOCUMENTS_PER_CALL]

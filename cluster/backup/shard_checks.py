@@ -114,7 +114,7 @@ def _is_intact(shard: RestoredShard, account_id: str, bad: set[tuple[int, int]])
     assert account is not None, "the account was just listed"
     for name, record in scan_documents(shard.view, account_id, shard.clock_ms):
         read_document(account, name, record)
-    for message in account.messages:
+    for message in account.iter_messages():
         position = message.body.index, message.body.ordinal
         row = shard.view.get(keys.blob(*position))
         blob = record_pb2.BlobRecord.FromString(row or b"")

@@ -23,9 +23,30 @@ class AccountSnapshot:
     account_id: str
     record: record_pb2.AccountRecord
     mailboxes: tuple[record_pb2.MailboxRecord, ...]  # Sorted by mailbox number.
-    # Sorted by number, which is the order of arrival.
-    messages: tuple[record_pb2.MessageRecord, ...]
     shard: RestoredShard
+
+    @property
+    def _prefix(self) -> bytes:
+        return keys.account_prefix(compute_slot(self.account_id), self.account_id.encode())
+
+    @property
+    def messages(self) -> tuple[record_pb2.MessageRecord, ...]:
+        """All messages in the order of arrival. `iter_messages` needs less memory."""
+        return tuple(self.iter_messages())
+
+    def iter_messages(self) -> Iterator[record_pb2.MessageRecord]:
+        """Yield the messages by number, which is the order of arrival."""
+        rows = self.shard.view.scan(
+            keys.message_record(self._prefix), keys.message_record(self._prefix, keys.INDEX_END)
+        )
+        messages = (record_pb2.MessageRecord.FromString(value) for _, value in rows)
+        return _filter_visible(messages, {each.mailbox for each in self.mailboxes})
+
+    def read_message(self, number: int) -> record_pb2.MessageRecord:
+        """Return the record of a message that exists in the snapshot."""
+        row = self.shard.view.get(keys.message_record(self._prefix, number))
+        assert row is not None, f"message {number} was listed"
+        return record_pb2.MessageRecord.FromString(row)
 
     def read_raw(self, message: record_pb2.MessageRecord) -> bytes:
         """Return the raw bytes of a message after verifying their hash.
@@ -83,19 +104,7 @@ def read_account(shard: RestoredShard, account_id: str) -> AccountSnapshot | Non
         record_pb2.MailboxRecord.FromString(value)
         for _, value in view.scan(keys.mailbox_record(prefix), keys.mailbox_record(prefix, _END))
     )
-    messages = tuple(
-        record_pb2.MessageRecord.FromString(value)
-        for _, value in view.scan(
-            keys.message_record(prefix), keys.message_record(prefix, keys.INDEX_END)
-        )
-    )
-    return AccountSnapshot(
-        account_id,
-        record_pb2.AccountRecord.FromString(row),
-        mailboxes,
-        tuple(_filter_visible(messages, {each.mailbox for each in mailboxes})),
-        shard,
-    )
+    return AccountSnapshot(account_id, record_pb2.AccountRecord.FromString(row), mailboxes, shard)
 
 
 def _filter_visible(

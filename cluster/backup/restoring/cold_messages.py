@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
-from mailraft.cluster.backup.restoring.account_writer import MessagePair
 from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.internal.v1.record_pb2 import MessageRecord
 from mailraft.node.admin.packs import MOVED_MESSAGES_MAX
 from mailraft.node.mailstore.cold import rows
 from mailraft.wire import errors, tokens
@@ -49,11 +49,11 @@ class ColdMessageMover:
         self.moved = 0  # The number of bodies.
 
     async def add(
-        self, group: int, snapshot: AccountSnapshot, pairs: Sequence[MessagePair]
+        self, group: int, snapshot: AccountSnapshot, pairs: Sequence[tuple[MessageRecord, str]]
     ) -> None:
-        """Register the restored messages of an account in a shard. Raises ColdMoveError."""
+        """Register restored messages, each with its id in the new shard. Raises ColdMoveError."""
         view = snapshot.shard.view
-        for record, message in pairs:
+        for record, message_id in pairs:
             if rows.read_body(view, record.body.index, record.body.ordinal) is None:
                 continue
             async with self._locks[group]:
@@ -62,7 +62,7 @@ class ColdMessageMover:
                 if is_full or pending.count == MOVED_MESSAGES_MAX:
                     await self._move(group)
                     pending = self._pending[group]
-                pending.messages[snapshot.account_id].append(tokens.parse_message_id(message.id))
+                pending.messages[snapshot.account_id].append(tokens.parse_message_id(message_id))
                 pending.count += 1
                 pending.size_bytes += record.stored_bytes
 

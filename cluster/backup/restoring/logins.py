@@ -10,10 +10,13 @@ from mailraft.node.mailstore.queries import logins, queries
 from mailraft.wire import errors, feature_levels
 
 
-async def restore_logins(client: AsyncClient, shard: RestoredShard, account_id: str) -> list[str]:
+async def restore_logins(
+    client: AsyncClient, shard: RestoredShard, account_id: str, *, resume: bool = False
+) -> list[str]:
     """Restore an account's disabled flag, last login and passwords, and return notes for the user.
 
-    A restore never enables an account, and keeps the passwords of an account that has any.
+    A restore never enables an account, and keeps the passwords of an account that has any. With
+    `resume`, those were written by an interrupted restore, and the others are added.
     """
     if queries.get_account(shard.view, account_id).disabled:
         try:
@@ -28,9 +31,11 @@ async def restore_logins(client: AsyncClient, shard: RestoredShard, account_id: 
         with suppress(errors.FeatureNotEnabledError):  # Such a cluster records no logins at all.
             await client.record_login(account_id, last_login_ms)
     saved = logins.list_passwords(shard.view, account_id)
-    if saved and not await client.list_passwords(account_id):
+    if saved and (resume or not await client.list_passwords(account_id)):
+        existing = {each.name for each in await client.list_passwords(account_id)} if resume else ()
         for name, record in saved:
-            await client.set_password(account_id, record.hash, name=name)
+            if name not in existing:
+                await client.set_password(account_id, record.hash, name=name)
     return []
 
 

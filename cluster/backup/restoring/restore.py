@@ -11,12 +11,14 @@ from pathlib import Path
 
 from google.protobuf.json_format import ParseDict
 
-from mailraft.client import AsyncClient
+from mailraft.accounts.copy.policy import CopyPolicy
+from mailraft.accounts.copy.quota import put_back_quota, update_account_record
+from mailraft.accounts.documents import PASSWORDS, Operation, Treatment
+from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
 from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import (
     AccountSnapshot,
@@ -25,25 +27,38 @@ from mailraft.cluster.backup.restoring.account import (
 )
 from mailraft.cluster.backup.restoring.account_writer import (
     AccountRestoreResult,
-    AccountWriter,
-    RestorePolicy,
+    RestoreTarget,
+    find_shard,
+    preview_new_account,
+    write_account,
 )
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
-from mailraft.cluster.backup.restoring.contents import AccountContents
-from mailraft.cluster.backup.restoring.documents import DocumentWriter
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_logins
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
+from mailraft.cluster.backup.restoring.snapshot_source import SnapshotSource
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import count_forced_recoveries
+from mailraft.node.services.convert import to_account, to_attribute_records
 from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
-from mailraft.wire import errors
-from mailraft.wire.slots import compute_slot
+from mailraft.wire import errors, limits
+
+__all__ = [
+    "AccountAbsentAtTimeError",
+    "ClusterRestoreResult",
+    "RestoreTarget",
+    "check_different_cluster",
+    "read_settings",
+    "restore_account",
+    "restore_cluster",
+]
 
 # The number of accounts that are restored concurrently.
 CONCURRENT = 8
+# An account that a restore has created has this attribute until its logins are restored too.
+UNFINISHED_ATTRIBUTE = "mailraft.restore.logins"
 
 ProgressCallback = Callable[[int], None]
 
@@ -76,19 +91,6 @@ class ClusterRestoreResult:
     cold: int = 0  # Bodies that were moved to cold storage.
 
 
-@dataclass(frozen=True, slots=True)
-class RestoreTarget:
-    """The cluster that a restore writes to. `nodes` provides the internal RPCs for restoring."""
-
-    client: AsyncClient
-    nodes: BackupNodeClient
-    cold: ColdMessageMover | None = None
-
-    @property
-    def map(self) -> cluster_pb2.ClusterMap:
-        return self.nodes.map
-
-
 async def restore_account(
     store: BackupStore,
     cluster_id: str,
@@ -97,6 +99,7 @@ async def restore_account(
     *,
     at_ms: int | None = None,
     into: str = "",
+    mailbox: str | None = None,
     keep_new: bool = False,
     before_recovery: bool = False,
     requeue: bool = False,
@@ -110,15 +113,17 @@ async def restore_account(
     different account, or of a different incarnation of this one, are kept. In another cluster, the
     account starts a new incarnation (docs/decisions/0012). With `before_recovery`, only the data
     lost in the shard's last forced recovery is restored. With `requeue`, the outgoing mail that was
-    queued at that time is sent, although it may have been sent since.
+    queued at that time is sent, although it may have been sent since. With `mailbox`, a path, only
+    the missing messages of that mailbox and its descendants are added. Quotas are ignored.
 
-    Raises AccountAbsentAtTimeError, NotArchivedError, DamagedBackupError or MailraftError.
+    Raises AccountAbsentAtTimeError, MailboxAbsentAtTimeError, NotArchivedError, DamagedBackupError
+    or MailraftError.
     """
     name = into or account_id
     # Slots never move between shards, so any map of that cluster identifies the shard.
     newest = await call_store(store, _find_newest_backup, store, cluster_id)
     saved_map = ParseDict(newest.cluster_map, cluster_pb2.ClusterMap())
-    group = _find_shard(saved_map, account_id)
+    group = find_shard(saved_map, account_id)
     reconstruction = reconstruct_shard(
         store,
         cluster_id,
@@ -132,28 +137,33 @@ async def restore_account(
         snapshot = read_account(shard, account_id)
         if snapshot is None:
             raise AccountAbsentAtTimeError(f"account {account_id!r} did not exist at that time")
+        source = SnapshotSource(snapshot, mailbox)
         same_cluster = target.map.cluster_id == cluster_id
         live = await _find_account(target.client, name)
-        if live is None and dry_run:
-            policy = RestorePolicy(same_account=False, keep=True, requeue=requeue)
-            return await _preview(target, snapshot, name, policy)
-        notes: list[str] = []
-        if live is None:
-            await _create(target, snapshot, name, above_earlier=not same_cluster)
-            if name == account_id:
-                notes = await restore_logins(target.client, shard, name)
         # IDs are comparable only within the same incarnation of the account.
-        same = live is not None and name == account_id and same_cluster
-        same = same and live is not None and live.created_time_ms == snapshot.record.created_ms
-        policy = RestorePolicy(
+        same = live is not None and live.created_time_ms == snapshot.record.created_ms
+        same = same and name == account_id and same_cluster
+        policy = CopyPolicy(
+            operation=Operation.RESTORE if name == account_id else Operation.RESTORE_INTO,
             same_account=same,
-            keep=keep_new or before_recovery or not same,
+            keep=keep_new or before_recovery or not same or mailbox is not None,
             stay_deleted=before_recovery,
             keep_later_changes=before_recovery,
             requeue=requeue,
+            is_partial=mailbox is not None,
         )
-        result = await _write(
-            target, snapshot, name, policy, dry_run=dry_run, on_progress=on_progress
+        if live is None and dry_run:
+            return await preview_new_account(source, name, policy, with_subjects=True)
+        has_logins = PASSWORDS.get_treatment(policy.operation) is not Treatment.SKIP
+        is_new, notes = live is None, []
+        live = live or await _create(
+            target, snapshot, name, above_earlier=not same_cluster, is_marked=has_logins
+        )
+        if has_logins and not dry_run and (is_new or UNFINISHED_ATTRIBUTE in live.attributes):
+            notes = await restore_logins(target.client, shard, name, resume=not is_new)
+            await _mark_logins_restored(target.client, name)
+        result = await write_account(
+            target, source, live, policy, dry_run=dry_run, on_progress=on_progress
         )
         return replace(result, notes=[*result.notes, *notes])
 
@@ -184,7 +194,7 @@ async def restore_cluster(
     if cold_pack_bytes:
         target = replace(target, cold=ColdMessageMover(PackClient(target.nodes), cold_pack_bytes))
     totals = ClusterRestoreResult()
-    policy = RestorePolicy(same_account=False, keep=True, stay_deleted=True, requeue=requeue)
+    policy = CopyPolicy(operation=Operation.RESTORE, keep=True, stay_deleted=True, requeue=requeue)
     newest = await call_store(store, _find_newest_backup, store, cluster_id)
     for group in [shard.group for shard in newest.shards]:
         reconstruction = reconstruct_shard(
@@ -239,7 +249,7 @@ def read_settings(
 async def _restore_shard(
     target: RestoreTarget,
     shard: RestoredShard,
-    policy: RestorePolicy,
+    policy: CopyPolicy,
     totals: ClusterRestoreResult,
     *,
     dry_run: bool,
@@ -252,11 +262,19 @@ async def _restore_shard(
             _add_to_totals(
                 totals,
                 await _restore_one(
-                    target, snapshot, policy, dry_run=dry_run, on_progress=on_progress
+                    target,
+                    SnapshotSource(snapshot),
+                    policy,
+                    dry_run=dry_run,
+                    on_progress=on_progress,
                 ),
             )
-        # New mail used up the quota; continue with the other accounts.
-        except errors.OverQuotaError as error:
+        # The user has filled the account with mailboxes or documents, or it has been deleted.
+        except (
+            errors.LimitReachedError,
+            errors.AccountNotFoundError,
+            errors.OverQuotaError,
+        ) as error:
             totals.failed.append(f"{account_id}: {error}")
 
     await run_concurrently(
@@ -268,67 +286,20 @@ async def _restore_shard(
 
 async def _restore_one(
     target: RestoreTarget,
-    snapshot: AccountSnapshot,
-    policy: RestorePolicy,
+    source: SnapshotSource,
+    policy: CopyPolicy,
     *,
     dry_run: bool,
     on_progress: ProgressCallback,
 ) -> AccountRestoreResult:
+    snapshot, name = source.snapshot, source.snapshot.account_id
     if dry_run:
-        return await _preview(target, snapshot, snapshot.account_id, policy)
-    if await _find_account(target.client, snapshot.account_id) is None:
-        await _create(target, snapshot, snapshot.account_id, above_earlier=True)
-    notes = await restore_logins(target.client, snapshot.shard, snapshot.account_id)
-    result = await _write(
-        target, snapshot, snapshot.account_id, policy, dry_run=False, on_progress=on_progress
-    )
+        return await preview_new_account(source, name, policy, with_subjects=False)
+    account = await _find_account(target.client, name)
+    account = account or await _create(target, snapshot, name, above_earlier=True)
+    notes = await restore_logins(target.client, snapshot.shard, name)
+    result = await write_account(target, source, account, policy, on_progress=on_progress)
     return replace(result, notes=[*result.notes, *notes])
-
-
-async def _preview(
-    target: RestoreTarget, snapshot: AccountSnapshot, name: str, policy: RestorePolicy
-) -> AccountRestoreResult:
-    """Return what a restore into a new account would write."""
-    size_bytes = sum(each.size_bytes for each in snapshot.messages)
-    count = len(snapshot.messages)
-    result = AccountRestoreResult(name, len(snapshot.mailboxes), count, count, new_bytes=size_bytes)
-    await DocumentWriter(target.client, snapshot, policy, result).write(dry_run=True, exists=False)
-    return result
-
-
-async def _write(
-    target: RestoreTarget,
-    snapshot: AccountSnapshot,
-    name: str,
-    policy: RestorePolicy,
-    *,
-    dry_run: bool,
-    on_progress: ProgressCallback,
-) -> AccountRestoreResult:
-    counts = AccountRestoreResult(name)
-    documents = DocumentWriter(target.client, snapshot, policy, counts)
-    # The documents come first, so that mail that arrives during a long restore is filtered. But an
-    # in-place restore would expunge the mail that arrives before it has listed the messages.
-    if policy.keep:
-        await documents.write(dry_run=dry_run)
-    group = _find_shard(target.map, name)
-    fetch_hashes = partial(target.nodes.fetch_contents, group, name)
-    contents = AccountContents(target.client, name, fetch_hashes)
-    on_stored = partial(target.cold.add, group, snapshot) if target.cold is not None else None
-    writer = AccountWriter(
-        target.client,
-        snapshot,
-        name,
-        policy,
-        contents,
-        on_progress=on_progress,
-        on_stored=on_stored,
-    )
-    result = await writer.write(dry_run=dry_run)
-    if not policy.keep:
-        await documents.write(dry_run=dry_run)
-    notes = [*result.notes, *counts.notes]
-    return replace(result, documents=counts.documents, requeued=counts.requeued, notes=notes)
 
 
 def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -> None:
@@ -346,40 +317,61 @@ def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -
 
 async def _find_account(client: AsyncClient, account_id: str) -> account_pb2.Account | None:
     with suppress(errors.AccountNotFoundError):
-        return await client.get_account(account_id)
+        return await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
     return None
 
 
 async def _create(
-    target: RestoreTarget, snapshot: AccountSnapshot, name: str, *, above_earlier: bool
-) -> None:
-    """Create the account `name` with the quota and attributes of the snapshot.
+    target: RestoreTarget,
+    snapshot: AccountSnapshot,
+    name: str,
+    *,
+    above_earlier: bool,
+    is_marked: bool = False,
+) -> account_pb2.Account:
+    """Create the account `name` with the quota and attributes of the snapshot, and return it.
 
     `above_earlier` means that the snapshot is from another cluster, so the new account must not
-    reuse that account's states or UIDVALIDITY values.
+    reuse that account's states or UIDVALIDITY values. `is_marked` adds UNFINISHED_ATTRIBUTE.
     """
     record = snapshot.record
+    saved = to_account(name, record)
+    put_back_quota(saved)
+    # These attributes describe an operation that was in progress at the time of the backup.
+    attributes = {
+        key: value
+        for key, value in saved.attributes.items()
+        if not key.startswith(("mailraft.rename.", UNFINISHED_ATTRIBUTE))
+    }
+    if is_marked and len(attributes) < limits.ATTRIBUTES_MAX:
+        attributes[UNFINISHED_ATTRIBUTE] = snapshot.account_id
     if not above_earlier:
-        await target.client.create_account(
+        return await target.client.create_account(
             name,
-            max_bytes=record.quota_bytes,
-            max_messages=record.quota_messages,
-            attributes={each.key: each.value for each in record.attributes},
+            max_bytes=saved.quota.max_bytes,
+            max_messages=saved.quota.max_messages,
+            attributes=attributes,
             undelete_window_ms=record.undelete_window_ms,
         )
-        return
     request = pb.CreateRestoredRequest(
         account_id=name,
-        quota_bytes=record.quota_bytes,
-        quota_messages=record.quota_messages,
-        attributes=record.attributes,
+        quota_bytes=saved.quota.max_bytes,
+        quota_messages=saved.quota.max_messages,
+        attributes=to_attribute_records(attributes.items()),
         undelete_window_ms=record.undelete_window_ms,
         # Use the current time, so that two restores of the same backup get different epochs.
         restore_epoch=max(record.restore_epoch + 1, int(time.time())),
         last_uid_validity=record.last_uid_validity,
         request_id=request_ids.next(),
     )
-    await target.nodes.create_restored(_find_shard(target.map, name), request)
+    await target.nodes.create_restored(find_shard(target.map, name), request)
+    return await target.client.get_account(name, consistency=Consistency.LINEARIZABLE)
+
+
+async def _mark_logins_restored(client: AsyncClient, name: str) -> None:
+    await update_account_record(
+        client, name, lambda each: each.attributes.pop(UNFINISHED_ATTRIBUTE, None)
+    )
 
 
 def _get_current_history(target: RestoreTarget, cluster_id: str, group: int) -> int:
@@ -396,12 +388,6 @@ def _get_current_history(target: RestoreTarget, cluster_id: str, group: int) -> 
             f"shard {group} never had a forced recovery", "specify a time with --at instead"
         )
     return history
-
-
-def _find_shard(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:
-    slot = compute_slot(account_id)
-    parts = cluster_map.slots
-    return next(each.shard for each in parts if each.first_slot <= slot <= each.last_slot)
 
 
 def _find_newest_backup(store: BackupStore, cluster_id: str) -> BackupManifest:

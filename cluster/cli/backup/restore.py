@@ -28,6 +28,7 @@ from mailraft.cluster.errors import ExitCode
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
+    from mailraft.cluster.backup.restoring.preview import MailboxPreview
     from mailraft.cluster.backup.restoring.restore import RestoreTarget
     from mailraft.v1 import admin_pb2
 
@@ -72,6 +73,15 @@ async def restore_account(
             "--into", metavar="ACCOUNT", help="Restore into this account. Default: in place."
         ),
     ] = "",
+    mailbox: Annotated[
+        str | None,
+        typer.Option(
+            "--mailbox",
+            metavar="NAME",
+            help="Restore only this mailbox and its children, for example Projects/2026.",
+            show_default=False,
+        ),
+    ] = None,
     keep_new: Annotated[
         bool, typer.Option("--keep-new", help="Keep messages and mailboxes that were added later.")
     ] = False,
@@ -93,7 +103,9 @@ async def restore_account(
     In an in-place restore, unchanged messages keep their IDs and UIDs, and the others are written
     again with new ones. Messages that arrived later are expunged and can be undeleted. With
     --keep-new they are kept, as are mailboxes that were created or renamed later. With --into, the
-    existing contents of the target account are kept.
+    existing contents of the target account are kept. With --mailbox, the messages that this mailbox
+    and its children have lost are added, and nothing else changes. Quotas are ignored. A dry run
+    lists the mailboxes, and the first subjects of the messages that each would get.
 
     Example: mailraft restore account alice --store /srv/backup
     """
@@ -101,6 +113,8 @@ async def restore_account(
 
     if before_recovery and at is not None:
         raise typer.BadParameter("--before-recovery and --at cannot be combined")
+    if mailbox is not None and requeue:
+        raise typer.BadParameter("--mailbox and --requeue cannot be combined")
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     async with _open_target(session) as target:
@@ -112,6 +126,7 @@ async def restore_account(
                 account,
                 at_ms=at,
                 into=into,
+                mailbox=mailbox,
                 keep_new=keep_new,
                 before_recovery=before_recovery,
                 requeue=requeue,
@@ -131,6 +146,8 @@ async def restore_account(
         )
     line += f" in {time.monotonic() - start_s:.1f} s"
     session.print_result(line, asdict(result), dry=dry_run)
+    if session.output is Output.TABLE:
+        _print_preview(result.preview)
     await references.warn_of_stale(session, result.account_id)
     _report_problems(session, result.notes, result.damaged)
 
@@ -213,6 +230,15 @@ async def restore_cluster(
 
 
 app.command("packs")(packs.restore_packs)
+
+
+def _print_preview(mailboxes: list[MailboxPreview]) -> None:
+    for each in mailboxes:
+        print_text(f"{each.mailbox}: {each.messages} messages")
+        for subject in each.subjects:
+            print_text(f"  {subject or '(no subject)'}")
+        if more := each.messages - len(each.subjects):
+            print_text(f"  and {more} more")
 
 
 def _format_counts(**counts: int) -> str:

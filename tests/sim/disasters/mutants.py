@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -13,17 +13,17 @@ from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
 from tests.sim.disasters.history import DisasterHistory, ViolationKind
 from tests.support.mutated import mutated
 
+from mailraft.accounts.copy.index import CopyIndex
+from mailraft.accounts.copy.mailboxes import MailboxPlan, MailboxPlanner
+from mailraft.accounts.copy.policy import CopyPolicy
+from mailraft.accounts.copy.reconciler import Reconciler
 from mailraft.cluster.backup import create, stream, verify
 from mailraft.cluster.backup.format import archive, manifest
 from mailraft.cluster.backup.restoring import archived_log, restore
-from mailraft.cluster.backup.restoring import mailboxes as boxes
-from mailraft.cluster.backup.restoring.account_writer import AccountWriter, RestorePolicy
-from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.node.consensus import forcing
 from mailraft.node.mailstore import renumber
 from mailraft.node.repair.copies import KeptCopies, SurveyResult
 from mailraft.node.runtime.hosting import ReplicaManager
-from mailraft.wire import tokens
 
 Patches = Callable[[], AbstractContextManager[None]]
 
@@ -66,14 +66,12 @@ def reuse_ids_unchecked() -> Iterator[None]:
 @contextmanager
 def match_by_number() -> Iterator[None]:
     """Make a restore identify messages by their number instead of their content."""
-    is_same_message = AccountContents.is_same_message
+    find_identical = CopyIndex.find_identical
 
-    async def by_number(self: AccountContents, message: Any, record: Any) -> bool:
-        return message.id == tokens.format_message_id(record.message) or await is_same_message(
-            self, message, record
-        )
+    def by_number(self: CopyIndex, original: Any, **scope: str) -> str:
+        return scope["copy_id"] or find_identical(self, original, **scope)
 
-    with reuse_ids_unchecked(), mock.patch.object(AccountContents, "is_same_message", by_number):
+    with reuse_ids_unchecked(), mock.patch.object(CopyIndex, "find_identical", by_number):
         yield
 
 
@@ -119,31 +117,29 @@ def skip_trial_restore() -> Iterator[None]:
 @contextmanager
 def keep_new_by_date() -> Iterator[None]:
     """Make --keep-new decide which messages are new by their internal date."""
-    plan = AccountWriter._plan_messages
+    match_messages = Reconciler._match_messages
 
-    async def expunge_older(self: AccountWriter, existing: dict[str, Any]) -> Any:
-        found = await plan(self, existing)
-        if self._policy.keep:
-            until_ms = self._snapshot.shard.clock_ms
-            old = [each for each in found.surplus if existing[each].internal_time_ms <= until_ms]
-            await self._expunge(old)
-        return found
+    async def expunge_older(self: Reconciler, scan: Any, *arguments: Any) -> None:
+        await match_messages(self, scan, *arguments)
+        for each in self.index.iter_unmatched():
+            if each.internal_time_ms <= int(scan.state):
+                self.index.add_surplus(each.id)
 
-    with mock.patch.object(AccountWriter, "_plan_messages", expunge_older):
+    with mock.patch.object(Reconciler, "_match_messages", expunge_older):
         yield
 
 
 @contextmanager
 def rename_new_mailboxes() -> Iterator[None]:
     """Make --keep-new rename the mailboxes that were created after the backup."""
-    plan = boxes.plan
+    plan = MailboxPlanner.plan
 
-    def rename_newer(wanted: Any, current: Sequence[Any], **options: bool) -> boxes.MailboxPlan:
-        found = plan(wanted, current, **options)
-        found.displaced += [each for each in current if each.id in found.newer]
+    def rename_newer(self: MailboxPlanner, *arguments: Any) -> MailboxPlan:
+        found = plan(self, *arguments)
+        found.displace |= {each: f"before-restore-{each}" for each in found.newer}
         return found
 
-    with mock.patch.object(boxes, "plan", rename_newer):
+    with mock.patch.object(MailboxPlanner, "plan", rename_newer):
         yield
 
 
@@ -151,10 +147,10 @@ def rename_new_mailboxes() -> Iterator[None]:
 def discard_new_data() -> Iterator[None]:
     """Make a cluster restore treat all unknown data as old, and therefore remove it."""
 
-    def keep_nothing(**options: bool) -> RestorePolicy:
-        return RestorePolicy(same_account=options["same_account"], keep=False)
+    def keep_nothing(**options: Any) -> CopyPolicy:
+        return CopyPolicy(**options | {"keep": False, "stay_deleted": False})
 
-    with mock.patch.object(restore, "RestorePolicy", keep_nothing):
+    with mock.patch.object(restore, "CopyPolicy", keep_nothing):
         yield
 
 

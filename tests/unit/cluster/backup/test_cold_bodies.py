@@ -11,6 +11,7 @@ import pytest
 
 from cold_cluster import SHARD, ColdCluster, run_cold_cluster
 from cold_mail import fetch_messages, make_messages, store_cold_messages, store_messages
+from mailraft.accounts.copy.messages import APPEND_MESSAGES_MAX
 from mailraft.cluster.backup import create as creating
 from mailraft.cluster.backup import node_client
 from mailraft.cluster.backup.create import create
@@ -18,7 +19,6 @@ from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.account import read_account
-from mailraft.cluster.backup.restoring.account_writer import APPEND_MESSAGES_MAX
 from mailraft.cluster.backup.restoring.cold_messages import ColdMoveError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (

@@ -7,38 +7,40 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from unittest import mock
 
 import pytest
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard
+from intercepted_calls import Killed, kill_at_call
+from mailraft.accounts.copy import messages
+from mailraft.accounts.copy.policy import CopyPolicy
+from mailraft.accounts.documents import Operation
 from mailraft.client import AsyncClient
 from mailraft.client.options import Consistency, MailboxRole
 from mailraft.client.results import NewMessage
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
-from mailraft.cluster.backup.restoring import account_writer
 from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_account
 from mailraft.cluster.backup.restoring.account_writer import (
     AccountRestoreResult,
-    AccountWriter,
-    RestorePolicy,
+    write_account,
 )
-from mailraft.cluster.backup.restoring.contents import AccountContents
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.restoring.restore import (
     RestoreTarget,
     restore_account,
     restore_cluster,
 )
+from mailraft.cluster.backup.restoring.snapshot_source import SnapshotSource
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.consensus.forcing import FORCED_VERSION
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
-from three_nodes import SHARD, run_three_nodes
 from three_nodes import ThreeNodes as Cluster
+from three_nodes import run_three_nodes
 
 SEED = 11
 NumbersByMailbox = dict[str, list[int]]
@@ -124,13 +126,13 @@ async def restore_in_place(
 
     If `reports_hashes` is false, simulate nodes that cannot report hashes.
     """
-
-    async def fetch_hashes() -> Any:
-        return await target.nodes.fetch_contents(SHARD, "alice") if reports_hashes else None
-
-    contents = AccountContents(target.client, "alice", fetch_hashes)
-    policy = RestorePolicy(same_account=True, keep=keep)
-    return await AccountWriter(target.client, snapshot, "alice", policy, contents).write()
+    policy = CopyPolicy(operation=Operation.RESTORE, same_account=True, keep=keep)
+    account = await target.client.get_account("alice")
+    fetch_contents = (
+        target.nodes.fetch_contents if reports_hashes else mock.AsyncMock(return_value=None)
+    )
+    with mock.patch.object(target.nodes, "fetch_contents", fetch_contents):
+        return await write_account(target, SnapshotSource(snapshot), account, policy)
 
 
 @pytest.mark.slow
@@ -266,37 +268,6 @@ async def test_keep_new_keeps_later_messages_and_mailboxes(
     assert roles["archive"] == int(MailboxRole.NONE)
 
 
-class InjectedFailure(Exception):
-    """The injected failure that interrupts a restore."""
-
-
-class InterruptingClient:
-    """A client that interrupts the restore at a random call, either before or after it takes
-    effect.
-    """
-
-    def __init__(self, client: AsyncClient, rng: random.Random, calls_max: int) -> None:
-        self._client, self._rng, self._calls_left = client, rng, rng.randint(1, calls_max)
-
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        call = getattr(self._client, name)
-        if name == "iter_messages":
-            return call  # type: ignore[no-any-return]
-
-        async def interrupting(*args: Any, **named: Any) -> Any:
-            self._calls_left -= 1
-            if not self._calls_left and self._rng.random() < 0.5:
-                raise InjectedFailure
-            calls_left = self._calls_left
-            try:
-                return await call(*args, **named)
-            finally:
-                if not calls_left:
-                    raise InjectedFailure
-
-        return interrupting
-
-
 def fill(shard: BackedUpShard, accounts: list[str]) -> NumbersByMailbox:
     """Give each account the same messages: some in the INBOX, some in another mailbox, some in
     both.
@@ -321,17 +292,17 @@ async def restore_until_done(
     target: RestoreTarget,
     rng: random.Random,
     restore: Callable[[RestoreTarget], Awaitable[object]],
-    calls_max: int = 13,
+    calls_max: int = 20,
 ) -> AsyncIterator[int]:
     """Repeat a restore with random interruptions until it completes, yielding after each one.
 
     `calls_max` must exceed the number of calls of a run that finds everything restored.
     """
     for number in range(100):
-        interrupting = InterruptingClient(target.client, rng, calls_max)
         try:
-            await restore(RestoreTarget(interrupting, target.nodes))  # type: ignore[arg-type]
-        except InjectedFailure:
+            with kill_at_call(rng.randint(1, calls_max), after=rng.random() < 0.5):
+                await restore(target)
+        except Killed:
             yield number
         else:
             return
@@ -348,7 +319,7 @@ async def test_an_interrupted_restore_resumes(
     """An interrupted restore recovers each message once, and keeps changes made between
     attempts.
     """
-    monkeypatch.setattr(account_writer, "APPEND_MESSAGES_MAX", 2)  # More calls to interrupt.
+    monkeypatch.setattr(messages, "APPEND_MESSAGES_MAX", 2)  # More calls to interrupt.
     client, rng = target.client, random.Random(SEED)
     accounts = [f"user-{number}" for number in range(3)]
     wanted = fill(shard, accounts)
@@ -360,7 +331,7 @@ async def test_an_interrupted_restore_resumes(
         await restore_cluster(store, CLUSTER, destination)
 
     breaks = 0
-    async for _ in restore_until_done(target, rng, restore_all, calls_max=19):
+    async for _ in restore_until_done(target, rng, restore_all, calls_max=40):
         breaks += 1
         account = rng.choice(await list_existing(client, accounts) or [""])
         if account:
@@ -414,7 +385,7 @@ async def test_restoring_into_another_account_keeps_its_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Restoring into another account keeps its messages, even across interrupted attempts."""
-    monkeypatch.setattr(account_writer, "APPEND_MESSAGES_MAX", 2)
+    monkeypatch.setattr(messages, "APPEND_MESSAGES_MAX", 2)
     client, rng = target.client, random.Random(SEED)
     wanted = fill(shard, ["alice"])
     shard.backup(store, "b-1")

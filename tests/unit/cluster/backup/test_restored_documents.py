@@ -12,6 +12,7 @@ import pytest
 
 from imap_gateway import run_single_node
 from mailraft.accounts.aliases.references import AliasChange
+from mailraft.accounts.copy.documents import DocumentWriter
 from mailraft.accounts.copy.rename_documents import DocumentCopy
 from mailraft.accounts.lessons import Verdict, build_entry_ref, store_lessons
 from mailraft.accounts.queue.entries import Entry, now_ms
@@ -28,7 +29,6 @@ from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
-from mailraft.cluster.backup.restoring.documents import DocumentWriter
 from mailraft.cluster.backup.restoring.restore import (
     RestoreTarget,
     restore_account,
@@ -146,9 +146,9 @@ async def test_mail_that_arrives_meanwhile_is_kept(
     """An in-place restore does not expunge mail that is delivered while it writes documents."""
     write = DocumentWriter.write
 
-    async def deliver_and_write(self: DocumentWriter, *, dry_run: bool) -> None:
+    async def deliver_and_write(self: DocumentWriter, scan: Any) -> None:
         await client.deliver(b"Subject: new\r\n\r\n", to=["alice"])
-        await write(self, dry_run=dry_run)
+        await write(self, scan)
 
     monkeypatch.setattr(DocumentWriter, "write", deliver_and_write)
     await restore()
@@ -182,7 +182,9 @@ async def test_expired_documents_are_not_restored(
 ) -> None:
     """A document that has expired since the backup stays absent."""
     await client.delete_account("alice", force=True)
-    monkeypatch.setattr("mailraft.cluster.backup.restoring.documents.now_ms", lambda: LATER_MS)
+    monkeypatch.setattr(
+        "mailraft.cluster.backup.restoring.snapshot_source.now_ms", lambda: LATER_MS
+    )
     await restore()
     assert (await read(client, "alice")).keys() == PORTABLE.keys() - MEMORY.keys()
 

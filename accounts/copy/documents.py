@@ -1,0 +1,217 @@
+"""Makes the documents of a target match those of a source, as the table of kinds prescribes."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator
+
+from mailraft.accounts import documents
+from mailraft.accounts.copy.handover import PendingWork, format_record_name
+from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
+from mailraft.accounts.copy.source import CopySource, SourceScan
+from mailraft.accounts.copy.target import CopyTarget
+from mailraft.accounts.documents import Treatment, get_kind
+from mailraft.accounts.lessons import LESSONS_PREFIX
+from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
+from mailraft.client import DeleteDocument, DocumentChange, PutDocument
+from mailraft.v1.document_pb2 import Document
+from mailraft.wire import errors
+from mailraft.wire.limits import PAGE_SIZE_MAX
+
+# For this long, an account remembers what a restore has done, so that a repetition skips it.
+MARKER_LIFETIME_MS = 30 * 86_400_000
+_NAMES_PER_READ = 32  # A document has up to 1 MiB.
+
+
+class DocumentWriter:
+    """Copies documents. `target` is None in a dry run for an account that does not exist."""
+
+    def __init__(
+        self, source: CopySource, target: CopyTarget | None, policy: CopyPolicy, result: CopyResult
+    ) -> None:
+        self._source, self._target, self._policy, self._result = source, target, policy, result
+        self.pending = PendingWork(target) if target is not None and policy.is_mirror else None
+
+    async def write(self, scan: SourceScan, *, dry_run: bool = False) -> None:
+        """Copy the documents that a scan lists, and add the counts and notes to the result.
+
+        Raises FeatureNotEnabledError if the cluster cannot store documents.
+        """
+        policy, names = self._policy, set(scan.documents)
+        existing = await self._list_target() if scan.is_complete else names
+        if scan.is_complete and self.pending is not None:
+            self.pending.clear()
+        # Users may have deleted documents since an earlier run of this cluster restore.
+        is_once = policy.stay_deleted and not policy.keep_later_changes
+        marker = self._build_marker(f"documents at {scan.state}")
+        if not (is_once and marker.name in existing):
+            surplus = () if policy.keep else self._find_surplus(existing - names, existing)
+            # In this order, the active script exists at every step.
+            order = [*sorted(names, key=lambda each: (each == ACTIVE_DOCUMENT, each)), *surplus]
+            count = await self._copy(order, existing, dry_run=dry_run)
+            self._result.documents += count
+            if is_once and count and self._target is not None and not dry_run:
+                await self._target.write_documents([marker])
+        await self._report_skipped(names)
+        if documents.QUEUED_MAIL.get_treatment(policy.operation) is Treatment.ON_REQUEST:
+            await self._restore_queue(names, existing, dry_run=dry_run)
+
+    def _get_treatment(self, name: str) -> Treatment:
+        return get_kind(name).get_treatment(self._policy.operation)
+
+    async def _list_target(self) -> set[str]:
+        if self._target is None:
+            return set()
+        client, account_id = self._target.client, self._target.account_id
+        return {
+            each.name async for each in client.list_documents(account_id, page_size=PAGE_SIZE_MAX)
+        }
+
+    def _find_surplus(self, names: Collection[str], existing: Collection[str]) -> list[str]:
+        """Return those documents that only the target has and that are to be deleted."""
+        return [
+            name
+            for name in sorted(names)
+            # Without a record, a queued mail stems from a delivery to the target itself.
+            if self._get_treatment(name) is Treatment.COPY or format_record_name(name) in existing
+        ]
+
+    async def _copy(self, names: list[str], existing: Collection[str], *, dry_run: bool) -> int:
+        written = (Treatment.COPY, Treatment.ADD, Treatment.HAND_OVER)
+        names = [
+            each
+            for each in names
+            if self._get_treatment(each) in written
+            or (self.pending is not None and get_kind(each) is documents.LESSONS)
+        ]
+        count, target = 0, self._target
+        for start in range(0, len(names), _NAMES_PER_READ):
+            batch = names[start : start + _NAMES_PER_READ]
+            originals, copies = await self._source.read_documents(batch), dict[str, Document]()
+            if target is not None and (present := [each for each in batch if each in existing]):
+                copies = await target.client.get_documents(target.account_id, present)
+            changes = [
+                change
+                for name in batch
+                for change in self._plan(name, originals.get(name), copies.get(name))
+            ]
+            is_written = target is not None and not dry_run
+            count += (
+                await target.write_documents(changes) if target and is_written else len(changes)
+            )
+        return count
+
+    def _plan(
+        self, name: str, original: Document | None, copy: Document | None
+    ) -> Iterator[DocumentChange]:
+        if self.pending is not None:
+            yield from self._plan_mirror(self.pending, name, original, copy)
+        elif original is not None:
+            yield from self._plan_restore(original, copy)
+        elif copy and not self._policy.keep and self._get_treatment(name) is Treatment.COPY:
+            self._add_script_note(name, "was deleted, because it is newer than the backup")
+            yield DeleteDocument(name, if_etag=copy.etag)
+
+    def _plan_mirror(
+        self, pending: PendingWork, name: str, original: Document | None, copy: Document | None
+    ) -> Iterator[DocumentChange]:
+        if get_kind(name) is documents.LESSONS:
+            pending.update_lesson(name, original)
+            return
+        pending.forget(name)
+        is_held = original is not None and (
+            original.due_time_ms or self._get_treatment(name) is Treatment.HAND_OVER
+        )
+        if original is not None and is_held:
+            yield pending.hold(original)
+        if original is None:
+            yield DeleteDocument(name)
+        elif copy is None or _get_value(copy) != (original.content, original.expire_time_ms, 0):
+            yield PutDocument(name, original.content, expire_time_ms=original.expire_time_ms)
+        if copy is not None and not is_held:
+            yield DeleteDocument(format_record_name(name))
+
+    def _plan_restore(self, original: Document, copy: Document | None) -> Iterator[PutDocument]:
+        name, policy = original.name, self._policy
+        if copy is not None:
+            if _get_value(original) == _get_value(copy):
+                return
+            # A forced recovery can revert a document to a version that is older than the backup.
+            is_reverted = (
+                policy.keep_later_changes and copy.modified_time_ms < original.modified_time_ms
+            )
+            if (policy.keep or self._get_treatment(name) is Treatment.ADD) and not is_reverted:
+                self._add_script_note(name, "differs from the backup, and was kept")
+                return
+            self._add_script_note(name, "was replaced with the version in the backup")
+        yield PutDocument(
+            name,
+            original.content,
+            expire_time_ms=original.expire_time_ms,
+            due_time_ms=original.due_time_ms,
+            if_etag=copy.etag if copy else None,
+            if_absent=copy is None,
+        )
+
+    def _add_script_note(self, name: str, text: str) -> None:
+        if get_kind(name) is documents.SCRIPTS:
+            self._result.add_note(f'the Sieve script "{name.removeprefix(SCRIPTS_PREFIX)}" {text}')
+
+    async def _report_skipped(self, names: Collection[str]) -> None:
+        if ACTIVE_DOCUMENT in names and self._get_treatment(ACTIVE_DOCUMENT) is Treatment.SKIP:
+            active = await self._source.read_documents([ACTIVE_DOCUMENT])
+            if any(each.content for each in active.values()):
+                self._result.add_note("Sieve scripts are not activated in another account")
+        is_skipped = self._get_treatment(LESSONS_PREFIX) is Treatment.SKIP
+        count = sum(each.startswith(LESSONS_PREFIX) for each in names)
+        if count and is_skipped and not self._policy.same_account:
+            self._result.add_note(f"{count} pending spam lessons are not restored")
+
+    # ---- Mail that was queued at the time of a backup
+
+    async def _restore_queue(
+        self, names: Collection[str], existing: Collection[str], *, dry_run: bool
+    ) -> None:
+        """Report the mail that is queued in the source, or queue it again."""
+        unsent = 0
+        for name in sorted(filter(documents.is_queued_mail, names)):
+            marker = self._build_marker(name)
+            if name in existing or marker.name in existing:
+                continue
+            if not self._policy.requeue:
+                unsent += 1
+            elif dry_run or await self._requeue(name, names, marker):
+                self._result.requeued += 1
+        if unsent:
+            self._result.add_note(
+                f"{unsent} outgoing mails were in the queue at that time, and may have been sent "
+                "since; to send them, restore with --requeue"
+            )
+
+    async def _requeue(self, name: str, names: Collection[str], marker: PutDocument) -> bool:
+        """Write the chunks of a queued mail, and then its entry together with the marker."""
+        target, number = self._target, 0
+        assert target is not None, "only a dry run has no target"
+        while (chunk := f"{name}/{number}") in names:
+            await target.write_documents([PutDocument(chunk, await self._read(chunk))])
+            number += 1
+        # The entry has no due time in the backup of an account whose rename was in progress.
+        entry = PutDocument(name, await self._read(name), due_time_ms=now_ms(), if_absent=True)
+        try:
+            await target.write(target.client.write_documents, [entry, marker])
+        except errors.EtagMismatchError:
+            return False
+        return True
+
+    async def _read(self, name: str) -> bytes:
+        return (await self._source.read_documents([name]))[name].content
+
+    def _build_marker(self, subject: str) -> PutDocument:
+        digest = hashlib.sha256(f"{self._source.identity}\n{subject}".encode()).hexdigest()
+        name = documents.RESTORE_PREFIX + digest[:32]
+        return PutDocument(name, expire_time_ms=now_ms() + MARKER_LIFETIME_MS, if_absent=True)
+
+
+def _get_value(document: Document) -> tuple[bytes, int, int]:
+    return document.content, document.expire_time_ms, document.due_time_ms
