@@ -90,6 +90,27 @@ class FilteringGateway:
         finally:
             writer.close()
 
+    async def send_to_one(self, data: bytes, to: str) -> str:
+        """Send a message as an MTA does, and return the reply that decides what becomes of it."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        commands = [
+            b"",
+            b"LHLO mta\r\n",
+            f"MAIL FROM:<{SENDER}>\r\nRCPT TO:<{to}>\r\n".encode(),
+            b"",
+        ]
+        try:
+            async with asyncio.timeout(120):
+                for command in (*commands, b"BDAT %d LAST\r\n%b" % (len(data), data)):
+                    writer.write(command)
+                    while (reply := await reader.readline())[3:4] == b"-":
+                        pass
+                    if not reply.startswith(b"2"):
+                        break
+            return reply.decode().rstrip().partition(" (id ")[0]
+        finally:
+            writer.close()
+
     def count(self, action: str) -> float:
         """Return how often the gateway has executed an action."""
         name = "mailraft_gateway_sieve_actions_total"
@@ -98,13 +119,17 @@ class FilteringGateway:
 
 @asynccontextmanager
 async def run_filtering_gateway(
-    node: str, filtering: FilterOptions | None = None, relay: Any = None, **more: Any
+    node: str,
+    filtering: FilterOptions | None = None,
+    relay: Any = None,
+    domains: Sequence[str] = ("example.org",),
+    **more: Any,
 ) -> AsyncIterator[FilteringGateway]:
-    """Run a gateway that serves LMTP for the domain example.org, with `more` options."""
+    """Run a gateway that serves LMTP, with `more` options."""
     registry = CollectorRegistry()
     options = GatewayOptions(
         "mx.example.org",
-        ["example.org"],
+        domains,
         lmtp="127.0.0.1:0",
         registry=registry,
         smtp_relay=relay,

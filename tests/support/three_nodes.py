@@ -26,7 +26,7 @@ CAUGHT_UP_S = 20.0
 
 
 class ThreeNodes:
-    """A cluster of three in-process nodes with one shard. With `witness`, n3 is a witness."""
+    """A cluster of three in-process nodes. With `witness`, n3 is a witness."""
 
     def __init__(
         self,
@@ -35,6 +35,7 @@ class ThreeNodes:
         *,
         slow_call_ms: int = 0,
         witness: bool = False,
+        shards: int = 1,
     ) -> None:
         self._directory, self._settings = directory, settings or RaftSettings()
         self._slow_call_ms = slow_call_ms
@@ -44,7 +45,7 @@ class ThreeNodes:
             )
             for number, port in enumerate(ports.choose(3), 1)
         ]
-        self.map = mapfile.make(nodes, 1)
+        self.map = mapfile.make(nodes, shards)
         self.map.ClearField("meta")  # a static map, without a meta group
         for replica in self.map.shards[0].replicas:
             if witness and replica.node_id == 3:
