@@ -60,7 +60,7 @@ class User:
         self._client, self._gateways, self._resolver = client, gateways, resolver
         self._random, self._log, self._numbers = random.Random(seed), log, itertools.count()
         self.addresses = [address]
-        self.model = ModelAccount({INBOX: ModelMailbox(MailboxRole.INBOX)})
+        self.model = ModelAccount({INBOX: ModelMailbox(MailboxRole.INBOX, subscribed=True)})
         self.operations = self.deliveries = self.deferrals = 0
 
     async def find_account(self) -> str:
