@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 import secrets
 import sys
 import tempfile
@@ -62,6 +63,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9))
     parser.add_argument("--commands", type=int, default=COMMANDS, help="commands per scenario")
     arguments = parser.parse_args()
+    logging.disable(logging.WARNING)
     counts, seed = Counter(faults=0), arguments.seed
     end_s = time.monotonic() + 60 * arguments.minutes
     while seed == arguments.seed or time.monotonic() < end_s:
