@@ -152,10 +152,9 @@ class AddressResolver:
             return expansion.own_account
         return accounts.pop() if len(accounts) == 1 and not expansion.external else ""
 
-    async def find_user(self, user_name: str) -> account_pb2.Account:
-        """Return the account that is named after a user, or only its id if it does not exist."""
-        directory = self._new_directory()
-        return directory.get_account(await directory.find_user(user_name))
+    def create_directory(self) -> AddressDirectory:
+        """Return a directory for the lookups of one request, which follow no aliases."""
+        return self._new_directory()
 
     def canonicalize(self, name: str) -> str:
         """Return the form that all spellings of a user name have in common."""

@@ -40,23 +40,24 @@ def create_resolver(
     """Return a resolver that also finds the recipients whom only the back ends know."""
 
     async def look_up(address: MailAddress) -> tuple[str, ...]:
-        return await identities.find_recipient_accounts(address)
+        return await IdentityResolver(mail, addresses, recipients).find_recipient_accounts(address)
 
     addresses = AddressResolver(mail, domains, look_up, delimiter=delimiter)
-    identities = IdentityResolver(mail, addresses, recipients)
     return addresses
 
 
 class IdentityResolver:
     """Returns the ids of the accounts, existing or not, of the users of external back ends.
 
-    All methods raise MailraftError, which includes UnusableNameError for a contradiction.
+    An instance serves one request, and reads each name at most once. All methods raise
+    MailraftError, which includes UnusableNameError for a contradiction.
     """
 
     def __init__(
         self, mail: AsyncClient, addresses: AddressResolver, recipients: ExternalRecipients
     ) -> None:
         self._client, self._addresses, self._recipients = mail, addresses, recipients
+        self._directory = addresses.create_directory()
 
     async def find_recipient_accounts(self, address: MailAddress) -> tuple[str, ...]:
         """Return the accounts of the users to whom the back ends assign an address."""
@@ -227,7 +228,7 @@ class IdentityResolver:
         if domain == SUBSTITUTE_DOMAIN:
             raise _refuse(f"a login back end has returned a name in the domain {domain}")
         try:
-            account = await self._addresses.find_user(name)
+            account = self._directory.get_account(await self._directory.find_user(name))
         except UnusableNameError as error:
             log.warning("%s", error)
             raise
@@ -240,7 +241,7 @@ class IdentityResolver:
         if MailAddress.parse(fold(name)).domain == SUBSTITUTE_DOMAIN:
             return ""
         try:
-            account = await self._addresses.find_user(name)
+            account = self._directory.get_account(await self._directory.find_user(name))
         except UnusableNameError:
             return ""
         return account.account_id if account.incarnation else ""

@@ -9,6 +9,7 @@ import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import UnusableNameError
@@ -186,7 +187,7 @@ class LoginManager:
         self._uses_store = any(each.name == STORE for each in backends)
         domains = [*addresses.domains, *options.recipient_domains]
         recipients = ExternalRecipients(options.external_backends, domains, metrics)
-        self._identities = IdentityResolver(mail, addresses, recipients)
+        self._create_identities = partial(IdentityResolver, mail, addresses, recipients)
         self.secret_kinds = frozenset(each.secret_kind for each in backends)
         self.error_challenge_fields: Mapping[str, str] = {
             key: value for each in backends for key, value in each.error_challenge_fields.items()
@@ -251,9 +252,9 @@ class LoginManager:
     ) -> account_pb2.Account:
         """Return the account of a user whom a back end has accepted, and create it if necessary."""
         if credentials.kind is not SecretKind.TOKEN:
-            account_id = await self._identities.find_account(user, credentials.name)
+            account_id = await self._create_identities().find_account(user, credentials.name)
             return await provide_account(self._client, account_id)
-        account_id = await self._identities.find_token_account(user)
+        account_id = await self._create_identities().find_token_account(user)
         domain = MailAddress.parse(account_id).domain  # A new local account has no domain.
         if domain in ("", SUBSTITUTE_DOMAIN, *self._recipient_domains):
             return await provide_account(self._client, account_id)
@@ -310,7 +311,7 @@ class LoginManager:
         account_id = await self._addresses.find_login_account(name)
         if account_id != own_id and not (account_id and is_master):
             account_id = (
-                await self._identities.find_login_account(name)
+                await self._create_identities().find_login_account(name)
                 or account_id
                 or await self._addresses.find_login_account(name, query_backends=True)
             )

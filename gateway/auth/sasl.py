@@ -26,7 +26,7 @@ SendChallenge = Callable[[bytes], Awaitable[bytes]]
 # Every protocol accepts a response of this size in base64, which holds a token of 25 KiB. Tokens
 # that list a user's groups can be nearly that long.
 RESPONSE_MAX_BYTES: Final = 34 * 1024
-# This limit leaves room for the command and the parameters that precede an initial response.
+# This limit also covers the command and the parameters that precede an initial response.
 LINE_MAX_BYTES: Final = RESPONSE_MAX_BYTES + 2 * 1024
 
 _MECHANISMS: Final = {
