@@ -82,7 +82,7 @@ KINDS: Final = (
     UIDLS := DataKind((saved_uidls.PREFIX,), _TRANSLATE, _TRANSLATE, _SKIP, _TRANSLATE),
     LESSONS := DataKind(_LEARNING_PREFIXES, _TRANSLATE, _SKIP, _SKIP, _SKIP),
     QUEUED_MAIL := DataKind((entries.PREFIX,), _HAND_OVER, _ON_REQUEST, _ON_REQUEST, _SKIP),
-    PROGRESS := DataKind((JOURNAL_PREFIX, "rename/"), _SKIP, _SKIP, _SKIP, _SKIP),
+    JOURNAL := DataKind((JOURNAL_PREFIX,), _SKIP, _SKIP, _SKIP, _SKIP),
     RESTORE_MARKERS := DataKind((RESTORE_PREFIX,), _COPY, _SKIP, _SKIP, _SKIP),
     # The letter case of keywords is stored in attributes of the INBOX.
     KEYWORD_SPELLINGS := DataKind((), _COPY, _ADD, _ADD, _ADD),

@@ -217,14 +217,16 @@ class CopyIndex:
         The search is limited to one mailbox or to one message if that is given.
         """
         message = original.message
-        query = "SELECT id FROM unmatched WHERE size = ? AND time = ? AND sha256 = ?"
         values = [message.size_bytes, message.internal_time_ms, original.sha256]
+        condition = "size = ? AND time = ? AND sha256 = ?"
         if copy_id:
-            query += " AND id = ?"
+            # The plus sign keeps SQLite from scanning all identical messages for the id.
+            condition, values = f"+{condition} AND id = ?", [*values, copy_id]
         elif mailbox_id:
-            query += " AND mailbox = ? ORDER BY uid"
-        values += filter(None, [copy_id or mailbox_id])
-        row = self._execute(f"{query} LIMIT 1", values).fetchone()
+            condition, values = f"{condition} AND mailbox = ? ORDER BY uid", [*values, mailbox_id]
+        row = self._execute(
+            f"SELECT id FROM unmatched WHERE {condition} LIMIT 1", values
+        ).fetchone()
         return "" if row is None else str(row[0])
 
     def take_unmatched(self, copy_id: str) -> Message | None:

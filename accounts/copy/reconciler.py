@@ -25,6 +25,7 @@ from mailraft.accounts.documents import Treatment
 from mailraft.accounts.keywords import KeywordSpellings, parse_spellings
 from mailraft.client import Consistency
 from mailraft.client.calls import INBOX_ID
+from mailraft.client.incarnations import get_incarnation
 from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.v1.message_pb2 import Message
 from mailraft.wire import errors, tokens
@@ -83,6 +84,11 @@ class Reconciler:
     def __exit__(self, *_: object) -> None:
         self.index.close()
 
+    def set_start(self, state: str) -> None:
+        """Keep what was added to the target after a state, by default that of the first pass."""
+        is_same = get_incarnation(state) == self._target.incarnation
+        self._start_modseq = tokens.decode_state(state).modseq if is_same else 0
+
     async def catch_up(self) -> str:
         """Make one pass, and return a state of the source.
 
@@ -90,8 +96,7 @@ class Reconciler:
         MailraftError, after which the method may be called again.
         """
         if self._start_modseq is None and not self._policy.is_mirror:
-            state = await read_state(self._target.client, self._target.account_id)
-            self._start_modseq = tokens.decode_state(state).modseq
+            self.set_start(await read_state(self._target.client, self._target.account_id))
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             previous, self._state = self._state, ""
             try:

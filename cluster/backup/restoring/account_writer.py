@@ -60,12 +60,14 @@ async def write_account(
     account: account_pb2.Account,
     policy: CopyPolicy,
     *,
+    start_state: str = "",
     dry_run: bool = False,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> AccountRestoreResult:
     """Restore a source into an existing account. `on_progress` receives numbers of bytes.
 
-    Raises ColdMoveError, DamagedBackupError or MailraftError.
+    Whatever was added to the account after `start_state` is kept. Raises ColdMoveError,
+    DamagedBackupError or MailraftError.
     """
     group = find_shard(target.map, account.account_id)
 
@@ -88,6 +90,8 @@ async def write_account(
         on_appended=on_appended,
         on_found=None if target.cold is None else move_cold,
     ) as reconciler:
+        if start_state:
+            reconciler.set_start(start_state)
         if dry_run:
             await reconciler.preview()
             result.preview = preview_mailboxes(source, reconciler.index)

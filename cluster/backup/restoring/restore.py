@@ -13,6 +13,7 @@ from google.protobuf.json_format import ParseDict
 
 from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.quota import put_back_quota, update_account_record
+from mailraft.accounts.copy.target import read_state
 from mailraft.accounts.documents import PASSWORDS, Operation, Treatment
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
@@ -119,7 +120,10 @@ async def restore_account(
     Raises AccountAbsentAtTimeError, MailboxAbsentAtTimeError, NotArchivedError, DamagedBackupError
     or MailraftError.
     """
-    name = into or account_id
+    name, start_state = into or account_id, ""
+    # Reading the backup can take hours, and the mail that arrives meanwhile must be kept.
+    with suppress(errors.AccountNotFoundError):
+        start_state = await read_state(target.client, name)
     # Slots never move between shards, so any map of that cluster identifies the shard.
     newest = await call_store(store, _find_newest_backup, store, cluster_id)
     saved_map = ParseDict(newest.cluster_map, cluster_pb2.ClusterMap())
@@ -163,7 +167,13 @@ async def restore_account(
             notes = await restore_logins(target.client, shard, name, resume=not is_new)
             await _mark_logins_restored(target.client, name)
         result = await write_account(
-            target, source, live, policy, dry_run=dry_run, on_progress=on_progress
+            target,
+            source,
+            live,
+            policy,
+            start_state=start_state,
+            dry_run=dry_run,
+            on_progress=on_progress,
         )
         return replace(result, notes=[*result.notes, *notes])
 

@@ -236,7 +236,7 @@ def _print_preview(mailboxes: list[MailboxPreview]) -> None:
     for each in mailboxes:
         print_text(f"{each.mailbox}: {each.messages} messages")
         for subject in each.subjects:
-            print_text(f"  {subject or '(no subject)'}")
+            print_text(f"  {' '.join(subject.split()) or '(no subject)'}")
         if more := each.messages - len(each.subjects):
             print_text(f"  and {more} more")
 

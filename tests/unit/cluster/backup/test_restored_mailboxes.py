@@ -133,6 +133,19 @@ async def test_changes_during_a_restore_in_place(client, back_up):
     assert await read_subjects(client) == {"INBOX": ["meanwhile"], "New": [], "Work": ["a", "b"]}
 
 
+async def test_mail_that_arrives_while_the_backup_is_read(client, back_up):
+    """A restore in place keeps the mail that is delivered right after its first call."""
+    restore, pending = await back_up(), ["meanwhile"]
+
+    async def deliver(_):
+        if pending:
+            await append(client, "INBOX", pending.pop())
+
+    with intercept_calls(None, deliver):
+        await restore()
+    assert await read_subjects(client) == {"INBOX": ["meanwhile"]}
+
+
 @pytest.mark.slow
 async def test_a_killed_restore_completes_the_passwords(client, back_up):
     """An account that a killed restore has created gets its remaining passwords."""
