@@ -39,7 +39,7 @@ class Limits:
     max_cpu_time_s: float = 1.0
     max_actions: int = 32
     max_redirects: int = 4
-    max_notifications: int = 8  # Each recipient of a notification counts.
+    max_notifications: int = 10  # Each recipient of a notification counts.
     max_includes: int = 255  # Executed `include` commands per top-level script.
     max_include_depth: int = 10  # This includes the top-level script.
     max_variable_bytes: int = 4_096  # A longer value is truncated (RFC 5229 section 6).

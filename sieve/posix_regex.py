@@ -84,7 +84,7 @@ class Regex:
         self._traits = analyze_regex(self._translated)
         self.clauses = tuple(tuple(map(_fold_literal, each)) for each in self._traits.clauses)
         # The later characters of a word are visited only where the text has the earlier ones.
-        self._visits_per_octet = max(
+        self._visits_per_octet: int = max(
             self.instructions - self._traits.literal_chars * 3 // 4, self.instructions // 4, 1
         )
 

@@ -16,6 +16,7 @@ from mailraft.sieve.literal_search import LITERAL_MAX_CHARS, Clauses
 # `max_chars` assumes that no character class is repeated this many times in a row.
 RUN_CHARS: Final = 256
 _CLAUSES_MAX: Final = 4
+_DEPTH_MAX: Final = 16  # Each level of groups copies the literals within it.
 
 # These are the tokens of a valid expression in the syntax of RE2, as `posix_regex` writes it.
 _TOKEN: Final = re.compile(
@@ -61,7 +62,7 @@ def analyze_regex(pattern: str) -> RegexTraits:
     literal_chars = 0
     for token in _TOKEN.finditer(pattern):
         items, operator = groups[-1][-1], token["operator"]
-        if operator == "(":
+        if operator == "(" and len(groups) < _DEPTH_MAX:
             groups.append([[]])
         elif operator == ")" and len(groups) > 1:
             group = _join_alternatives(groups.pop())

@@ -56,7 +56,7 @@ def _compile_notify(call: Call) -> Statement:
     importance = _IMPORTANCES[call.choice(_PRIORITY, ":high")]
 
     def notify(runtime: Runtime) -> None:
-        addresses = {}
+        addresses: dict[str, None] = {}
         for text in recipients.get(runtime):
             runtime.charge(_STEPS_PER_RECIPIENT + len(text))
             addresses[normalize_outgoing_address(text)] = None

@@ -64,7 +64,7 @@ class FilteringSettings(ProcessSettings):
     """
     sieve_redirects_max: int = Field(default=4, ge=0, le=100)
     """Maximum number of addresses to which Sieve scripts may redirect one message."""
-    sieve_notifications_max: int = Field(default=8, ge=0, le=16)
+    sieve_notifications_max: int = Field(default=10, ge=0, le=16)
     """Maximum number of addresses that Sieve scripts may notify of one message."""
     sieve_spamtest_status_header: str = ""
     """The header field that `spamtest` reads, as `Name`, or as `Name: regex` with one group.

@@ -10,6 +10,8 @@ from mailraft.sieve.scanners import Scanner
 
 _LIMITS = {
     "sieve_variables_max_variable_size": "max_variable_bytes",
+    "sieve_variables_max_value_size": "max_variable_bytes",
+    "sieve_notify_max_notifications": "max_notifications",
     "sieve_editheader_max_header_size": "max_added_value_bytes",
     "sieve_include_max_includes": "max_includes",
     "sieve_include_max_nesting_depth": "max_include_depth",
