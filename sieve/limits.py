@@ -20,7 +20,7 @@ REGEX_INSTRUCTIONS_MAX: Final = 500_000  # RE2 instructions per script, about on
 WILDCARDS_MAX: Final = (
     50_000  # In all constant keys of a script, or in the expanded keys of a test.
 )
-# The active script and the personal scripts that it includes must fit in a gateway's cache.
+# This total of the active script and its personal includes bounds what one message can compile.
 INCLUDED_MAX_BYTES: Final = 3 << 20
 COMPILE_ERRORS_MAX: Final = 20  # The compiler reports no more errors or warnings than this.
 

@@ -31,8 +31,8 @@ SCRIPTS_COLLECTION: Final = SCRIPTS_PREFIX.removesuffix("/")
 ACTIVE_COLLECTION: Final = ACTIVE_DOCUMENT.partition("/")[0]
 ACCOUNTS_MAX: Final = 20_000
 CACHE_BYTES: Final = 256 * 1024 * 1024
-# A compiled script of typical rules takes this many times the size of its source.
-COMPILED_SIZE_FACTOR: Final = 70
+# Depending on its rules, a compiled script takes about 10 to 40 times the size of its source.
+COMPILED_SIZE_FACTOR: Final = 30
 SCRIPT_OVERHEAD_BYTES: Final = 2_048
 INLINE_COMPILE_MAX_BYTES: Final = 512
 # A larger script can take longer to compile than any script may run, so it gets no worker.

@@ -59,7 +59,7 @@ class FilteringSettings(ProcessSettings):
     sieve_time_zone: Annotated[str, AfterValidator(_validate_time_zone)] = "UTC"
     """Time zone, such as `Europe/Berlin`, of the date tests of scripts that specify none."""
     sieve_cache_bytes: Size = Field(default=256 * MIB, ge=0)
-    """Size of the cache for compiled Sieve scripts, in bytes. A script counts as 70 times the size
+    """Size of the cache for compiled Sieve scripts, in bytes. A script counts as 30 times the size
     of its source.
     """
     sieve_redirects_max: int = Field(default=4, ge=0, le=100)

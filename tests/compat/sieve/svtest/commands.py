@@ -35,7 +35,7 @@ def define_extension(session: Session) -> Extension:
         match, index = Matcher(call).test, call.number(":index")
         if index:
             return lambda runtime: match(runtime, session.list_action_names(index))
-        return lambda runtime: match(runtime, ["action"] * session.count_actions())
+        return lambda runtime: match(runtime, ["action"] * len(session.list_actions()))
 
     message = (
         (Parameter("index", Kind.NUMBER),),

@@ -123,10 +123,6 @@ class Session:
         actions.commit_script(get_default_flags(self.runtime), self.runtime.snapshot_header())
         return actions.finish()
 
-    def count_actions(self) -> int:
-        """Return the number of actions, where Pigeonhole has one for all recipients of `notify`."""
-        return len({getattr(action, "notification", action) for action in self.list_actions()})
-
     def list_action_names(self, position: int) -> list[str]:
         """Return Pigeonhole's names for an action. A keep is also a store in the INBOX."""
         actions = self.list_actions()[position - 1 : position]
