@@ -66,14 +66,21 @@ class MailboxCalls(ClientBase):
         return response.mailbox
 
     async def list_mailboxes(
-        self, account_id: str, **args: Unpack[ReadArgs]
+        self, account_id: str, *, descendants_of: str = "", **args: Unpack[ReadArgs]
     ) -> list[mailbox_pb2.Mailbox]:
-        """Return all mailboxes of an account with their message counts, ordered by id."""
+        """Return all mailboxes of an account with their message counts, ordered by id.
+
+        With the id of a mailbox in `descendants_of`, return only the mailboxes below it. A node
+        before 0.6.0 returns all mailboxes even then.
+        """
         mailboxes: list[mailbox_pb2.Mailbox] = []
         page_token = ""
         while True:
             request = mailbox_pb2.ListMailboxesRequest(
-                account_id=account_id, page_size=calls.MAILBOXES_PAGE, page_token=page_token
+                account_id=account_id,
+                descendants_of=descendants_of,
+                page_size=calls.MAILBOXES_PAGE,
+                page_token=page_token,
             )
             response: mailbox_pb2.ListMailboxesResponse = await self._read(request, args)
             mailboxes += response.mailboxes

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import accumulate
+from itertools import accumulate, chain
 
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
 from mailraft.common.pacing import iterate_paced
-from mailraft.gateway.mailboxes import attributes, names
+from mailraft.gateway.mailboxes import attributes, lookup, names
 from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.v1 import mailbox_pb2
+from mailraft.wire.tokens import parse_mailbox_id
 
 INBOX = "INBOX"
 # The other roles of the store have no attribute in IMAP (RFC 6154, RFC 8457).
@@ -40,7 +42,7 @@ def get_special_use(mailbox: mailbox_pb2.Mailbox) -> str:
 
 
 class MailboxTree:
-    """A snapshot of all mailboxes of an account."""
+    """A snapshot of all mailboxes of an account, or of some mailboxes and their superiors."""
 
     def __init__(self) -> None:
         self.by_path: dict[str, mailbox_pb2.Mailbox] = {}
@@ -112,6 +114,49 @@ async def read(mail: AsyncClient, account: str) -> MailboxTree:
     return await MailboxTree.build(mailboxes)
 
 
+async def read_related(mail: AsyncClient, account: str, *paths: str) -> MailboxTree:
+    """Read only INBOX, the mailboxes with these names, and their superiors.
+
+    The cost does not depend on the number of other mailboxes. A name that is stored in neither
+    normalization form is found only with its exact spelling.
+    """
+    inbox, branches = await asyncio.gather(
+        find(mail, account, INBOX),
+        asyncio.gather(*(lookup.find_along_path(mail, account, each) for each in paths)),
+    )
+    # If INBOX has another place in the store, the names below it are not their stored paths.
+    if (inbox.parent_id, inbox.name) != ("", INBOX) or None in branches:
+        return await read(mail, account)
+    return await _build_in_list_order([inbox, *chain(*filter(None, branches))])
+
+
+async def read_for_existing(
+    mail: AsyncClient, account: str, path: str, *other_paths: str
+) -> MailboxTree:
+    """Read as `read_related` does, but find the mailbox at `path` however its name is stored."""
+    folders = await read_related(mail, account, path, *other_paths)
+    # The name may be stored partly composed, or end with the id that LIST adds to a duplicate.
+    if folders.get(path) is None and (not path.isascii() or path.endswith(")")):
+        return await read(mail, account)
+    return folders
+
+
+async def add_inferiors(
+    mail: AsyncClient, account: str, folders: MailboxTree, superior: mailbox_pb2.Mailbox
+) -> MailboxTree:
+    """Return a tree that also has all mailboxes below one of its mailboxes."""
+    inferiors = await mail.list_mailboxes(
+        account, descendants_of=superior.id, consistency=Consistency.LEASE
+    )
+    return await _build_in_list_order([*inferiors, *folders.by_path.values()])
+
+
+async def _build_in_list_order(mailboxes: Sequence[mailbox_pb2.Mailbox]) -> MailboxTree:
+    """Build a tree in which, as in LIST, the oldest of several mailboxes gets a shared name."""
+    by_number = {parse_mailbox_id(each.id): each async for each in iterate_paced(mailboxes)}
+    return await MailboxTree.build([by_number[each] for each in sorted(by_number)])
+
+
 async def find(
     mail: AsyncClient, account: str, path: str, code: str = "NONEXISTENT"
 ) -> mailbox_pb2.Mailbox:
@@ -123,7 +168,7 @@ async def find(
         levels = path.split(SEPARATOR, LEVELS_MAX)
         return await mail.get_mailbox_by_path(account, levels, consistency=level)
     # The stored name may contain the separator, or be in another normalization form.
-    return (await read(mail, account)).find(path, code)
+    return (await read_for_existing(mail, account, path)).find(path, code)
 
 
 async def create(
@@ -138,7 +183,7 @@ async def create(
 
     With `subscribe`, all mailboxes that are created are subscribed.
     """
-    folders = await read(mail, account)
+    folders = await read_related(mail, account, path)
     if folders.get(path) is not None:
         raise NoError("Mailbox already exists", "ALREADYEXISTS")
     path = names.validate(path)
@@ -148,12 +193,19 @@ async def create(
             accumulate(levels, lambda parent, name: parent + SEPARATOR + name)
         )
     try:
-        if role in folders.path_by_role:
+        if role and await _is_role_taken(mail, account, role):
             raise errors.MailboxRoleExistsError(role.name)
         parent_id = await ensure_exists(mail, account, folders, names.get_parent(path))
         return await _create_child(mail, account, folders, parent_id, path, role)
     except errors.MailboxRoleExistsError:
         raise NoError("Another mailbox has this special use", "USEATTR") from None
+
+
+async def _is_role_taken(mail: AsyncClient, account: str, role: MailboxRole) -> bool:
+    with suppress(errors.MailboxNotFoundError):
+        await mail.get_mailbox(account, role, consistency=Consistency.LEASE)
+        return True
+    return False
 
 
 async def ensure_exists(mail: AsyncClient, account: str, folders: MailboxTree, path: str) -> str:

@@ -82,10 +82,10 @@ async def _keep_subscriptions(connection: ImapConnection, paths: list[str]) -> N
 
 async def _handle_rename(connection: ImapConnection, command: c.RenameCommand) -> str:
     mail, account = connection.mail, connection.account
-    account_folders = await folders.read(mail, account)
+    requested = command.new_name.removesuffix(SEPARATOR)
+    account_folders = await folders.read_for_existing(mail, account, command.mailbox, requested)
     source = account_folders.resolve(command.mailbox)
     mailbox = account_folders.find(source)
-    requested = command.new_name.removesuffix(SEPARATOR)
     if account_folders.get(requested) is not None:
         raise NoError("Mailbox already exists", "ALREADYEXISTS")
     target = names.validate(requested)
@@ -93,12 +93,13 @@ async def _handle_rename(connection: ImapConnection, command: c.RenameCommand) -
         return await _rename_inbox(connection, mailbox, target)
     if _is_within(target, names.normalize(source)):
         raise NoError("Cannot rename a mailbox to a name below itself", "CANNOT")
+    account_folders = await folders.add_inferiors(mail, account, account_folders, mailbox)
     parent_id = await folders.ensure_exists(
         mail, account, account_folders, names.get_parent(target)
     )
     name = target.rpartition(SEPARATOR)[2]
     await write_once(mail.update_mailbox, account, mailbox.id, name=name, parent_id=parent_id)
-    await _update_special_use(connection, account_folders, source, target)
+    await _update_special_use(connection, account_folders, mailbox, source, target)
     subscribed = [
         path async for path in iterate_paced(account_folders.subscribed) if _is_within(path, source)
     ]
@@ -113,7 +114,11 @@ def _is_within(path: str, superior: str) -> bool:
 
 
 async def _update_special_use(
-    connection: ImapConnection, before: folders.MailboxTree, source: str, target: str
+    connection: ImapConnection,
+    before: folders.MailboxTree,
+    mailbox: mailbox_pb2.Mailbox,
+    source: str,
+    target: str,
 ) -> None:
     """Remove the special use of mailboxes moved to the trash, or assign that of the new name.
 
@@ -126,8 +131,8 @@ async def _update_special_use(
         for path in before.path_by_role.values():
             if _is_within(path, source):
                 roles[before.by_path[path].id] = MailboxRole.NONE
-    elif implied and implied not in before.path_by_role and not before.by_path[source].role:
-        roles[before.by_path[source].id] = implied
+    elif implied and implied not in before.path_by_role and not mailbox.role:
+        roles[mailbox.id] = implied
     for mailbox_id, role in roles.items():
         with suppress(errors.MailboxRoleExistsError, errors.MailboxNotFoundError):
             await write_once(
@@ -156,8 +161,9 @@ async def _rename_inbox(connection: ImapConnection, inbox: mailbox_pb2.Mailbox, 
 
 async def _handle_subscribe(connection: ImapConnection, command: c.SubscribeCommand) -> str:
     mail, account = connection.mail, connection.account
-    account_folders = await folders.read(mail, account)
-    path = account_folders.resolve(command.mailbox.removesuffix(SEPARATOR))
+    requested = command.mailbox.removesuffix(SEPARATOR)
+    account_folders = await folders.read_for_existing(mail, account, requested)
+    path = account_folders.resolve(requested)
     mailbox = account_folders.by_path.get(path)
     if not command.subscribed:
         await attributes.remove_subscription(mail, account, path)

@@ -32,7 +32,7 @@ async def _handle_select(connection: ImapConnection, command: c.SelectCommand) -
     mailbox = await folders.find(mail, account, command.mailbox)
     path = command.mailbox
     if "IMAP4REV2" in connection.enabled and not path.isascii():
-        path = (await folders.read(mail, account)).resolve(path)
+        path = (await folders.read_for_existing(mail, account, path)).resolve(path)
     index = connection.shared.indexes.get_or_create(account, mailbox, connection.incarnation)
     selected = SelectedMailbox(account, mailbox, index, command.read_only)
     pacer = Pacer()

@@ -179,6 +179,23 @@ def list_mailboxes(
     return records, 0
 
 
+def list_descendants(
+    view: View, account_id: str, superior: int, after: int, count: int
+) -> tuple[list[record_pb2.MailboxRecord], int]:
+    """Return a page of the mailboxes below one mailbox, as `list_mailboxes` does for all."""
+    prefix = _require_account(view, account_id)
+    numbers: list[int] = []
+    pending = [superior]
+    while pending:
+        start = keys.mailbox_name(prefix, pending.pop())
+        children = [int.from_bytes(value) for _, value in view.scan(start, keys.prefix_end(start))]
+        numbers += (each for each in children if each > after)
+        pending += children
+    page = sorted(numbers)[: _clamp_page_size(count)]
+    records = [_read_mailbox(view, prefix, each) for each in page]
+    return records, page[-1] if len(page) < len(numbers) else 0
+
+
 # ---- Messages ------------------------------------------------------------------------------------
 
 

@@ -122,9 +122,16 @@ async def ListMailboxes(
         after = int.from_bytes(tokens.decode_page_token(request.page_token, token_scope))
     snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
     state = queries.get_account_state(snapshot.view, request.account_id)
-    records, next_after = queries.list_mailboxes(
-        snapshot.view, request.account_id, after, validate.resolve_page_size(request.page_size)
-    )
+    page_size = validate.resolve_page_size(request.page_size)
+    if request.descendants_of:
+        superior = validate.parse_mailbox_id(request.descendants_of)
+        records, next_after = queries.list_descendants(
+            snapshot.view, request.account_id, superior, after, page_size
+        )
+    else:
+        records, next_after = queries.list_mailboxes(
+            snapshot.view, request.account_id, after, page_size
+        )
     response = pb.ListMailboxesResponse(state=snapshot.state, served=snapshot.served)
     budget = ResponseBudget()
     for record in records:

@@ -356,9 +356,14 @@ class ListMailboxesRequest(_message.Message):
     READ_OPTIONS_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    DESCENDANTS_OF_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     page_size: _builtins.int
     page_token: _builtins.str
+    descendants_of: _builtins.str
+    """If this is the ID of a mailbox, only the mailboxes below it are listed, at a cost that does not
+    depend on the number of other mailboxes. Nodes before 0.6.0 ignore this field.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     def __init__(
@@ -368,10 +373,11 @@ class ListMailboxesRequest(_message.Message):
         read_options: _common_pb2.ReadOptions | None = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        descendants_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "descendants_of", b"descendants_of", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
