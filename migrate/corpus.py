@@ -19,11 +19,11 @@ import zstandard
 from mailraft.common.errors import CorpusError
 from mailraft.migrate.files import MboxDialect
 from mailraft.migrate.sources import mbox
+from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 ARCHIVE_SUFFIX = ".tar.zst"
 MESSAGE_SUFFIX = ".eml"
-ESCAPES_DIRECTORY = "is a symbolic link that points outside its directory"
 # This limits the tar headers between two archive members, because they are held in memory.
 _HEADERS_MAX_BYTES = 1024 * 1024
 
@@ -57,11 +57,6 @@ class Corpus:
             yield from self._read(self.path, self._max_bytes)
         except (OSError, tarfile.TarError, zstandard.ZstdError, EOFError) as error:
             raise CorpusError(f"cannot read the corpus {self.path}: {error}") from error
-
-
-def escapes_directory(directory: Path, path: Path) -> bool:
-    """Return whether a path resolves, through symbolic links, to a location outside a directory."""
-    return not path.resolve().is_relative_to(directory.resolve())
 
 
 def default_path() -> Path:

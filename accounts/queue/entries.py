@@ -92,7 +92,10 @@ class Entry:
                 raise ValueError(f"the entry has no valid member {each.name!r}")  # noqa: TRY004
         entry = cls(**{each.name: members[each.name] for each in fields(cls)})
         if not 0 <= entry.chunks < limits.DOCUMENTS_PER_CALL_MAX:
-            raise ValueError(f"the entry has {entry.chunks} chunks")
+            raise ValueError(
+                f"the entry states that its message has {entry.chunks} chunks, but the number "
+                f"must be from 0 to {limits.DOCUMENTS_PER_CALL_MAX - 1}"
+            )
         return entry
 
 

@@ -18,7 +18,6 @@ from mailraft.accounts.scripts.script_errors import ScriptStoreError
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX, AccountScripts
 from mailraft.accounts.scripts.validation import validate_script
 from mailraft.client import Consistency, MailboxRole, PutDocument, paths
-from mailraft.migrate.corpus import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.migrate.document_files import (
     LAYOUTS,
     DocumentEntry,
@@ -28,6 +27,7 @@ from mailraft.migrate.folders import INBOX
 from mailraft.migrate.imports.account import ImportAccount
 from mailraft.migrate.imports.script_mailboxes import MailboxNameAdapter
 from mailraft.migrate.sources.sieve_scripts import SourceScripts
+from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.wire import errors, feature_levels
 
 _BATCH_SIZE = 64

@@ -16,9 +16,9 @@ from email.policy import compat32
 from pathlib import Path, PurePath
 from xml.parsers.expat import ExpatError
 
-from mailraft.migrate.corpus import escapes_directory
 from mailraft.migrate.folders import decode_name
 from mailraft.migrate.sources import saved
+from mailraft.migrate.sources.symlinks import escapes_directory
 
 SUFFIX = ".emlx"
 PARTIAL = ".partial"

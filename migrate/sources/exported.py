@@ -10,11 +10,11 @@ from pathlib import Path
 
 from mailraft.client import MailboxRole
 from mailraft.common.errors import CorpusError
-from mailraft.migrate.corpus import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.migrate.files import MAILDIR_INFO, IndexEntry, read_entries, restore_original
 from mailraft.migrate.sources import maildir
 from mailraft.migrate.sources.disk_map import DiskMap
 from mailraft.migrate.sources.source import SkippedItem, SourceFolder, SourceMessage
+from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
 
 INDEX_NAMES = ("index.jsonl", ".index.jsonl")
 

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mailraft.migrate import marks
-from mailraft.migrate.corpus import escapes_directory
 from mailraft.migrate.folders import INBOX, decode_name
 from mailraft.migrate.sources import saved
 from mailraft.migrate.sources.disk_map import DiskMap
 from mailraft.migrate.sources.source import Pop3Identity
+from mailraft.migrate.sources.symlinks import escapes_directory
 
 # In this order, a message that moves from new to cur during the listing is seen twice instead of
 # being missed.

@@ -14,13 +14,7 @@ from stat import S_ISREG
 
 from mailraft.common.errors import CorpusError
 from mailraft.migrate import folders, header, marks
-from mailraft.migrate.corpus import (
-    ARCHIVE_SUFFIX,
-    ESCAPES_DIRECTORY,
-    MESSAGE_SUFFIX,
-    Corpus,
-    escapes_directory,
-)
+from mailraft.migrate.corpus import ARCHIVE_SUFFIX, MESSAGE_SUFFIX, Corpus
 from mailraft.migrate.files import MboxDialect
 from mailraft.migrate.folders import INBOX
 from mailraft.migrate.sources import apple, exported, kinds, maildir, mbox, saved
@@ -34,6 +28,7 @@ from mailraft.migrate.sources.source import (
     SourceMessage,
     SourceNote,
 )
+from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
 
 READS_MAX = 3
 OTHERS_MAX = 3  # The number of files to list in the error if none contains mail.

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from mailraft.common.errors import CorpusError
 from mailraft.migrate import folders
-from mailraft.migrate.corpus import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.migrate.document_files import HIDDEN_LAYOUT, LAYOUTS, SCRIPT_SUFFIX
+from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
 from mailraft.wire.limits import DOCUMENT_MAX_BYTES
 
 # Dovecot gives this name to a plain `.dovecot.sieve` when ManageSieve takes over.

@@ -62,7 +62,10 @@ async def load_bodies(session: LeaderSession, candidates: Sequence[Candidate]) -
 def _load_batch(
     batch: Sequence[Candidate], read_body: BodyReader, summarize: Summarizer, loaded: LoadedBodies
 ) -> str:
-    """Add bodies to `loaded`, and describe damage that another replica may not have, if any."""
+    """Read bodies into `loaded`. Return a description of a body with a wrong checksum, or "".
+
+    A wrong checksum means that this replica's copy is damaged, so another replica can repair it.
+    """
     damage = ""
     for candidate in batch:
         index, ordinal = position = candidate.position

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.cold import rows
-from mailraft.objects.encryption import SEGMENT_BYTES, DecryptionError, KeyRing, locate_segments
+from mailraft.objects.encryption import DecryptionError, KeyRing, locate_segments
 from mailraft.objects.s3 import Bucket
 
 
@@ -25,24 +25,14 @@ def find_pack(view: View, pack: bytes) -> PackObject:
     return PackObject(record.name, record.encryption_header, record.size_bytes)
 
 
-def read_pack_range(
-    bucket: Bucket, keys: KeyRing, pack: PackObject, offset: int, length: int
-) -> bytes:
-    """Return a range of a pack's plaintext. This blocks, and uses no cache.
-
-    Raises BucketError, ObjectMissingError, UnknownKeyError, or DecryptionError for a damaged pack.
-    """
-    skipped = offset % SEGMENT_BYTES
-    data = read_segments(bucket, keys, pack, offset, length)[skipped : skipped + length]
-    if len(data) != length:
-        raise DecryptionError("it ends before the requested range")
-    return data
-
-
 def read_segments(
     bucket: Bucket, keys: KeyRing, pack: PackObject, offset: int, length: int
 ) -> bytes:
-    """Return the plaintext of the whole segments that hold a range. See `read_pack_range`."""
+    """Return the plaintext of the whole segments that hold a range.
+
+    This blocks, and uses no cache. Raises BucketError, ObjectMissingError, UnknownKeyError, or
+    DecryptionError for a damaged pack.
+    """
     keys.find(pack.header)  # A missing key should not cost a request.
     start, end = locate_segments(pack.size_bytes, offset, length)
     data = bucket.get_range(pack.name, start, end)

@@ -332,8 +332,10 @@ class Election:
             self.reset_timer()
 
     def save_leader_contact(self) -> None:
-        """Save the time of the last leader contact before the peer's heartbeat state is
-        replaced.
+        """Remember when the leader's node last sent a heartbeat for this group.
+
+        This is called before that node's list of the groups that it leads is replaced. Its earlier
+        heartbeats would otherwise no longer count, and the election timer would expire too early.
         """
         self._heard_s = self.leader_heard_s()
 

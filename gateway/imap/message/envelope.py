@@ -23,11 +23,6 @@ An address with an empty host starts a group, and an entirely empty address ends
 """
 
 
-def format_envelope(header: bytes) -> bytes:
-    """Return the ENVELOPE of a header, without yielding to the event loop."""
-    return run_steps(_format_envelope(header))
-
-
 async def format_envelope_paced(header: bytes, checkpoint: Callable[[], Awaitable[None]]) -> bytes:
     """Return the ENVELOPE of a header of any size, and await `checkpoint` between the steps."""
     return await run_steps_paced(_format_envelope(header), checkpoint)

@@ -19,11 +19,6 @@ SUMMARY_BYTES_MAX = 96 * 1024
 EXCERPT_BYTES_MAX = 256 * 1024
 
 
-def summarize_message(raw: bytes) -> bytes:
-    """Return the summary of a decompressed message that is stored as one body."""
-    return summarize_blob([len(raw)], lambda _: raw)
-
-
 def summarize_blob(sizes_bytes: Sequence[int], read_part: Callable[[int], bytes]) -> bytes:
     """Return the summary of a blob, which belongs in the cold row of its first body.
 

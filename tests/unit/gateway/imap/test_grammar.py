@@ -8,6 +8,7 @@ import random
 import pytest
 
 import fuzzing
+from mailraft.common.pacing import Pacer
 from mailraft.gateway.imap.commands.listing import compile_patterns
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.output import format_string
@@ -15,7 +16,7 @@ from mailraft.gateway.imap.grammar.parser import parse
 from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import STAR
 from mailraft.gateway.imap.grammar.search import SearchKey
-from mailraft.gateway.imap.message.envelope import format_envelope, parse_envelope_addresses
+from mailraft.gateway.imap.message.envelope import format_envelope_paced, parse_envelope_addresses
 from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError, ImapError
 from mailraft.gateway.mailboxes.section_spec import SectionSpec
 from mailraft.mime import utf7
@@ -133,12 +134,12 @@ def test_fuzzed_commands_raise_only_imap_errors() -> None:
             raise AssertionError(f"seed {fuzzing.get_seed()}: {data!r}") from error
 
 
-def test_any_header_has_an_envelope() -> None:
+async def test_any_header_has_an_envelope() -> None:
     """ENVELOPE can be formatted for any mutated header without an error."""
     rng = random.Random(fuzzing.get_seed())
     for _ in range(fuzzing.get_input_count()):
         data = fuzzing.mutate_bytes(rng, HEADERS)[:20_000]
-        assert format_envelope(data).startswith(b"(")
+        assert (await format_envelope_paced(data, Pacer().checkpoint)).startswith(b"(")
 
 
 @pytest.mark.parametrize(

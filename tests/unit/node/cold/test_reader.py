@@ -11,13 +11,12 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.node.cold import reader
 from mailraft.node.cold.access import ColdAccess, ColdAccessError, ColdOptions
-from mailraft.node.cold.ranges import PackObject, read_pack_range
+from mailraft.node.cold.ranges import PackObject, read_segments
 from mailraft.node.cold.reader import ColdReader, PackUnreadableError
 from mailraft.node.common.metrics import ColdMetrics
 from mailraft.objects.encryption import (
     HEADER_BYTES,
     SEGMENT_BYTES,
-    DecryptionError,
     EncryptionKey,
     KeyRing,
 )
@@ -83,10 +82,9 @@ async def test_every_range_is_read_with_one_request(cold, size):
     edges = {0, 1, SEGMENT_BYTES - 1, SEGMENT_BYTES, SEGMENT_BYTES + 1, size - 1, size}
     ranges = [(start, end) for start in edges for end in edges if start < end <= size]
     for start, end in ranges:
-        assert read_pack_range(cold.bucket, KEYS, pack, start, end - start) == DATA[start:end]
+        segments = read_segments(cold.bucket, KEYS, pack, start, end - start)
+        assert segments[start % SEGMENT_BYTES :][: end - start] == DATA[start:end]
     assert cold.requests == len(ranges)
-    with pytest.raises(DecryptionError):
-        read_pack_range(cold.bucket, KEYS, pack, size - 1, 2)
 
 
 @pytest.mark.parametrize("cache_bytes", [0, 2 * SEGMENT_BYTES])
