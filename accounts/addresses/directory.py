@@ -57,6 +57,7 @@ class DirectoryEntry(NamedTuple):
     targets_set_ms: int = 0
     predecessor_deleted_ms: int = 0
     co_owners: tuple[DirectoryEntry, ...] = ()
+    copy_of: str = ""  # The name that a rename is moving to this account, until it has finished.
 
     @classmethod
     def from_account(cls, account: account_pb2.Account) -> Self:
@@ -64,12 +65,14 @@ class DirectoryEntry(NamedTuple):
         targets.
         """
         set_ms = account.attributes.get(FORWARD_TIME_ATTRIBUTE, "")
+        mark = CopyMark.read(account)
         return cls(
             account.account_id,
             is_account=True,
             targets=forwarding_targets(account),
             targets_set_ms=int(set_ms) if set_ms.isdecimal() else 0,
             predecessor_deleted_ms=account.predecessor_deleted_time_ms,
+            copy_of=mark.old if mark else "",
         )
 
     @classmethod

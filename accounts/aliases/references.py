@@ -175,6 +175,9 @@ class AliasReferences:
         for holder, target, extension in await self.find(old):
             tagged = self._delimiter.extend(MailAddress.parse(new), extension).to_unquoted()
             changes[holder][target] = tagged if extension else new
+        # Targets that were meant for an earlier account would reach the alias with the old name.
+        for holder, target, _ in await self.find_stale(old):
+            changes[holder][target] = ""
         return await self._to_changes(changes)
 
     async def plan_deletion(self, account_id: str) -> list[AliasChange]:

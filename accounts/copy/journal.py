@@ -16,7 +16,7 @@ from typing import Final
 from mailraft.accounts.copy.index import CopyIndex
 from mailraft.accounts.copy.target import CopyTarget
 from mailraft.accounts.documents import JOURNAL_PREFIX
-from mailraft.client import DeleteDocument, DocumentChange, PutDocument
+from mailraft.client import AsyncClient, Consistency, DeleteDocument, DocumentChange, PutDocument
 from mailraft.wire import tokens
 
 _PREFIX: Final = f"{JOURNAL_PREFIX}messages-"
@@ -78,6 +78,24 @@ class CopyJournal:
         if self._is_saved:
             return []
         return [PutDocument(f"{_PREFIX}{self._number:08d}", "\n".join(self._lines).encode())]
+
+
+async def count_own_messages(client: AsyncClient, account_id: str) -> int:
+    """Return how many messages of a target the journal does not list as copies.
+
+    The result is exact only if the account does not change during the call.
+    """
+    account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
+    count = account.usage.messages
+    if not account.documents:
+        return count
+    async for document in client.list_documents(account_id, _PREFIX, with_content=True):
+        words = document.content.decode().split()
+        if document.name == _LAST:
+            count -= len(words)
+        else:  # The copies of messages that were expunged since are no longer in the account.
+            count -= len([_ async for _ in client.iter_selected_messages(account_id, words[1::2])])
+    return max(count, 0)
 
 
 def _find_copies(

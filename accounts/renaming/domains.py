@@ -1,220 +1,301 @@
-"""Plans the renaming of a mail domain, and moves its aliases.
+"""Renames a mail domain, which is only the end of account IDs and alias names.
 
-The store has no record of a domain, which is only the end of account IDs and alias names. A rename
-first points each new address at its old one, and reverses that alias when the account or alias has
-moved, so that both addresses receive mail wherever the rename is interrupted. An alias cannot share
-its name with an account, so `@old → @new` covers the moment after an old account is deleted.
+The rename records its intent first, which makes gateways defer the mail for a new address that
+does not exist yet. It then creates every new name, before it renames the first account. An old name
+becomes an alias of its new name only after that, so both addresses receive mail wherever the rename
+is interrupted. Each pass lists all names a fixed number of times.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import time
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
-from typing import Self
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
-from mailraft.accounts.addresses.syntax import (
-    MailAddress,
-    ascii_domain,
-    fold,
-    is_valid_domain,
+from mailraft.accounts.addresses.rename_intents import (
+    DOMAIN_INTENT_MAX_AGE_S,
+    get_domain_intent_name,
+    parse_domain_intent,
 )
+from mailraft.accounts.addresses.syntax import ascii_domain, fold, is_valid_domain
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
+from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.renaming.domain_plan import DomainPlan
+from mailraft.accounts.renaming.intents import (
+    BusyAccountError,
+    RenameConflictError,
+    get_domain,
+    read_targets,
+    wait_for_name_indexes,
+)
+from mailraft.accounts.renaming.protocol import AccountRename
+from mailraft.accounts.renaming.settings import export_passwords
 from mailraft.client import AsyncClient
-from mailraft.common.errors import ClusterError, ExitCode, SettingsError
-from mailraft.wire import errors, limits
+from mailraft.common.concurrency import run_concurrently
+from mailraft.common.errors import SettingsError
+from mailraft.common.progress import ProgressBar
+from mailraft.wire import errors, feature_levels
 
-LISTED_NAMES_MAX = 10
-
-
-class DomainNotFoundError(ClusterError):
-    """No account or alias is in the domain."""
-
-    exit_code = ExitCode.NOT_FOUND
-    reason = "DOMAIN_NOT_FOUND"
-
-
-class NameConflictError(ClusterError):
-    """An address in the new domain is already in use."""
-
-    reason = "NAME_CONFLICT"
+CONCURRENT_NAMES_MAX: Final = 8
+# A further pass moves the accounts that were created during the previous one.
+PASSES_MAX: Final = 5
+_T = TypeVar("_T")
+_R = TypeVar("_R")
 
 
-def get_domain(name: str) -> str:
-    """Return the canonical domain of an account ID, alias name or target, or "" if it has none."""
-    return ascii_domain(MailAddress.parse(name).domain)
+class DomainRenameResult(NamedTuple):
+    """What a domain rename has moved, or would move.
 
-
-class DomainRename:
-    """The plan for renaming one domain, and the steps that change aliases.
-
-    The caller runs `map_domain`, renames each of `accounts` between `release_name` and
-    `keep_old_address`, and then runs `move_aliases`. A new plan resumes an interrupted rename.
+    `accounts` and `aliases` map old names to new ones. `referrers` names the other aliases and
+    forwarding accounts that have targets in the old domain.
     """
 
+    old: str
+    new: str
+    accounts: dict[str, str]
+    aliases: dict[str, str]
+    referrers: list[str]
+    messages: int
+    notes: list[str]
+
+
+async def preview_domain_rename(
+    client: AsyncClient, old: str, new: str, *, operator: AsyncClient | None = None
+) -> DomainRenameResult:
+    """Return what `rename_domain` would do, with warnings as notes, or raise what it would."""
+    plan = await _load_plan(client, old, new)
+    result = await _check(client, operator or client, plan)
+    names = NewNameCheck(client, plan.entries)
+    for before, after in result.accounts.items():
+        if plan.find(after) is None:
+            result.notes.extend(await names.check_account(after, replacing=before))
+    return result
+
+
+async def rename_domain(
+    client: AsyncClient,
+    old: str,
+    new: str,
+    *,
+    operator: AsyncClient | None = None,
+    drop_old_addresses: bool = False,
+    bar: ProgressBar | None = None,
+) -> DomainRenameResult:
+    """Move all accounts and aliases to another domain, or resume an interrupted rename.
+
+    `operator` is a client that may export passwords. Raises ClusterError or MailraftError.
+    """
+    plan = await _load_plan(client, old, new)
+    result = await _check(client, operator or client, plan)
+    rename = _DomainRename(client, operator or client, bar, result)
+    return await rename.run(plan, drop_old_addresses=drop_old_addresses)
+
+
+async def abandon_domain_rename(client: AsyncClient, old: str, new: str) -> None:
+    """Give up an unfinished domain rename, without undoing it.
+
+    What has moved stays in the new domain, and the other new names become aliases of their old
+    names, so no address stops working. Raises RenameConflictError or MailraftError.
+    """
+    plan = await _load_plan(client, old, new)
+    recorded = {parse_domain_intent(each.name, each.targets) for each in plan.intents}
+    if recorded != {(plan.old, plan.new)}:
+        raise RenameConflictError(
+            f"there is no unfinished rename of {old} to {new}", "see: mailraft account renames"
+        )
+
+    async def abandon(name: str) -> None:
+        rename = AccountRename(client, name, plan.rename(name))
+        if await rename.has_begun():
+            await rename.abandon()
+
+    async def point_back(alias: DirectoryEntry) -> None:
+        copy = plan.find(plan.rename(alias.name))
+        if copy and not copy.is_account and list(copy.targets) == plan.rename_all(alias.targets):
+            await client.set_alias(copy.name, [alias.name])
+
+    await _for_each(plan.accounts, abandon)
+    await _for_each(
+        plan.unreleased_accounts, lambda name: AccountRename(client, name, plan.rename(name)).run()
+    )
+    await _for_each(plan.aliases, point_back)
+    await _remove_intent(client, plan)
+
+
+class _DomainRename:
+    """One run of a domain rename, which adds what it moves to `result`."""
+
     def __init__(
-        self, client: AsyncClient, old: str, new: str, entries: Sequence[DirectoryEntry]
+        self,
+        client: AsyncClient,
+        operator: AsyncClient,
+        bar: ProgressBar | None,
+        result: DomainRenameResult,
     ) -> None:
-        self._client, self.old, self.new, self._entries = client, old, new, entries
-        self._by_name = {fold(each.name): each for each in entries}
-        moving = [each for each in entries if self._is_moving(each)]
-        self.accounts = [each.name for each in moving if each.is_account]
-        self.aliases = [each.name for each in moving if not each.is_account]
-        # These aliases and forwarding accounts have targets in the old domain.
-        self.referrers = [each.holder.name for each in self._plan_targets(entries)]
+        self._client, self._operator, self._bar, self._result = client, operator, bar, result
+        self._names_created_s = time.monotonic()
+        self._messages = 0
 
-    @classmethod
-    async def plan(cls, client: AsyncClient, old: str, new: str) -> Self:
-        """Read all accounts and aliases, and check that the domain can be renamed.
+    async def run(self, plan: DomainPlan, *, drop_old_addresses: bool) -> DomainRenameResult:
+        client = self._client
+        for _ in range(PASSES_MAX):
+            if not (plan.accounts or plan.aliases or plan.copies):
+                break
+            await self._record_intent(plan)
+            if await self._remove_stale_targets(plan):
+                plan = await _load_plan(client, plan.old, plan.new)
+            await _for_each(await self._create_new_names(plan), self._rename_account)
+            await _for_each(plan.aliases, partial(self._move_alias, plan))
+            plan = await _load_plan(client, plan.old, plan.new)
+            plan.check()
+        else:
+            raise BusyAccountError(
+                f"accounts or aliases keep being created in {plan.old}", "repeat the command"
+            )
+        # Rewriting such an alias would make it refer to itself.
+        await _delete_aliases(client, filter(plan.points_back, plan.entries))
+        await _for_each(plan.plan_targets(), lambda change: change.apply(client))
+        if plan.intents:
+            await self._wait_for_gateways(plan)
+        if drop_old_addresses:
+            in_old = (each for each in plan.entries if get_domain(each.name) == plan.old)
+            await _delete_aliases(client, in_old)
+        await _remove_intent(client, plan)
+        return self._result._replace(messages=self._messages)
 
-        Raises SettingsError, DomainNotFoundError or NameConflictError.
+    async def _record_intent(self, plan: DomainPlan) -> None:
+        recorded = {each.name for each in plan.intents}
+        for name in map(get_domain_intent_name, (plan.new, plan.old)):
+            if name not in recorded:
+                await self._client.set_alias(name, [f"@{plan.old}", f"@{plan.new}"])
+        # Gateways do not check for the intent each time that they find a less specific name.
+        fold_user = get_delimiter().fold_user
+        users = {fold_user(each.name) for each in plan.entries if not get_domain(each.name)}
+        moving = (*plan.accounts, *(each.name for each in plan.aliases))
+        if any(
+            fold_user(each) in users or not fold(each).startswith(f"{fold_user(each)}@")
+            for each in moving
+        ):
+            await asyncio.sleep(DOMAIN_INTENT_MAX_AGE_S)
+
+    async def _remove_stale_targets(self, plan: DomainPlan) -> bool:
+        """Remove the targets that were meant for deleted accounts, and return whether there were
+        any. They would reach the successors of those accounts once these have become aliases.
         """
-        for domain in (old, new):
-            if not is_valid_domain(domain):
-                raise SettingsError(f"{domain!r} is not a valid domain", "example: example.org")
-        old, new = ascii_domain(old), ascii_domain(new)
-        if old == new:
-            raise SettingsError("the old and the new domain are the same")
-        rename = cls(client, old, new, await list_entries(client))
-        if not any(get_domain(each.name) == old for each in rename._entries):
-            raise DomainNotFoundError(
-                f"no account or alias is in the domain {old}",
-                "accounts without a domain receive mail in every domain of the gateway's "
-                "`domains` setting; see: mailraft domain list",
-            )
-        rename._check_conflicts()
-        return rename
-
-    def rename(self, name: str) -> str:
-        """Return a name or target as it is after the rename. Other domains stay unchanged."""
-        if get_domain(name) != self.old:
-            return name
-        return f"{name.rpartition('@')[0]}@{self.new}"
-
-    async def map_domain(self) -> None:
-        """Make the addresses of both domains reach the accounts and aliases, wherever they are."""
-        # A target that was meant for a deleted account would otherwise reach its successor.
         stale: defaultdict[DirectoryEntry, dict[str, str]] = defaultdict(dict)
-        for holder, target, _ in await AliasReferences(
-            self._client, self._entries, ()
-        ).find_stale():
-            if self.old in map(get_domain, (holder.name, *holder.targets)):
+        references = AliasReferences(self._client, plan.entries, ())
+        for holder, target, _ in await references.find_stale():
+            if plan.old in map(get_domain, (holder.name, *holder.targets)):
                 stale[holder][target] = ""
-        for each in stale.items():
-            await AliasChange(*each).apply(self._client)
-        for name in (*self.accounts, *self.aliases):
-            if not name.startswith("@") and fold(self.rename(name)) not in self._by_name:
-                await self._client.set_alias(self.rename(name), [name])
-        await self.release_name(f"@{self.old}")
-        catch_all = self._by_name.get(f"@{self.old}")
-        if catch_all is not None and self._is_moving(catch_all):
-            targets = AliasChange(catch_all, stale.get(catch_all, {})).targets
-            if targets:
-                # The targets keep their old addresses until `move_aliases`. A new address may name
-                # an unfinished copy, whose deletion would remove it from the catch-all.
-                await self._client.set_alias(f"@{self.new}", list(map(self._qualify, targets)))
-        name = catch_all.name if catch_all else f"@{self.old}"
-        await self._client.set_alias(name, [f"@{self.new}"])
+        await _for_each(stale.items(), lambda each: AliasChange(*each).apply(self._client))
+        return bool(stale)
 
-    async def release_name(self, name: str) -> None:
-        """Delete the alias, if any, that has so far pointed the new address at the old one."""
-        existing = self._by_name.get(fold(self.rename(name)))
-        with contextlib.suppress(errors.AliasNotFoundError):
-            alias = await self._client.get_alias(existing.name if existing else self.rename(name))
-            if self._points_back(DirectoryEntry.from_alias(alias)):
-                await self._client.delete_alias(alias.name)
-
-    async def keep_old_address(self, name: str) -> None:
-        """Point an address that has moved at its new name."""
-        await self._client.set_alias(name, [self.rename(name)])
-
-    async def move_aliases(self, *, drop_old_addresses: bool) -> None:
-        """Move the aliases of the old domain, and then update all targets that are in it."""
-        for entry in await list_entries(self._client):
-            if entry.is_account or not self._is_moving(entry):
-                continue
-            existing = self._by_name.get(fold(self.rename(entry.name)))
-            name = existing.name if existing else self.rename(entry.name)
-            await self._client.set_alias(name, self._rename_all(entry.targets))
-            await self.keep_old_address(entry.name)
-        entries = await list_entries(self._client)
-        for entry in entries:
-            if self._points_back(entry):  # Rewriting it would make it refer to itself.
-                await self._client.delete_alias(entry.name)
-        for change in self._plan_targets(entries):
-            await change.apply(self._client)
-        for entry in entries:
-            # The alias @old makes Postfix accept mail for unknown users, so it remains only if it
-            # is older than this run: it replaces a catch-all, or covers an interrupted run.
-            is_temporary = entry.name == f"@{self.old}" and entry.name not in self._by_name
-            is_old = get_domain(entry.name) == self.old and not self._is_moving(entry)
-            if is_old and (is_temporary or drop_old_addresses):
-                await self._client.delete_alias(entry.name)
-
-    def _is_moving(self, entry: DirectoryEntry) -> bool:
-        """Return whether the entry is in the old domain, and does not merely point at the new."""
-        if get_domain(entry.name) != self.old:
-            return False
-        return entry.is_account or not _has_only_target(entry, self.rename(entry.name))
-
-    def _points_back(self, entry: DirectoryEntry) -> bool:
-        """Return whether the entry is an alias from a new address to the same old address."""
-        if entry.is_account or get_domain(entry.name) != self.new:
-            return False
-        return _has_only_target(entry, f"{entry.name.rpartition('@')[0]}@{self.old}")
-
-    def _plan_targets(self, entries: Sequence[DirectoryEntry]) -> list[AliasChange]:
-        return [
-            AliasChange(entry, {each: self.rename(each) for each in entry.targets})
-            for entry in entries
-            if self.old in map(get_domain, entry.targets)
-            and get_domain(entry.name) != self.old
-            and not self._points_back(entry)
+    async def _create_new_names(self, plan: DomainPlan) -> list[AccountRename]:
+        """Create the copies of all accounts and aliases, and return the renames of the accounts."""
+        client = self._client
+        renames = [
+            AccountRename(client, name, plan.rename(name), self._bar, self._operator)
+            for name in (*plan.accounts, *plan.unreleased_accounts)
         ]
+        await _for_each(renames, AccountRename.prepare)
+        self._result.accounts.update((each, plan.rename(each)) for each in plan.accounts)
+        self._result.aliases.update((each.name, plan.rename(each.name)) for each in plan.aliases)
+        # The catch-all comes last, because gateways of 0.5.0 do not know the intent.
+        catch_alls = [each for each in plan.aliases if each.name.startswith("@")]
+        others = [each for each in plan.aliases if not each.name.startswith("@")]
+        for aliases in (others, catch_alls):
+            await _for_each(aliases, partial(self._copy_alias, plan))
+        self._names_created_s = time.monotonic()
+        if (await client.capabilities()).feature_level < feature_levels.RENAMES:
+            await self._cover_deletions(plan)
+        return renames
 
-    def _rename_all(self, targets: Iterable[str]) -> list[str]:
-        return list(dict.fromkeys(map(self.rename, targets)))
+    async def _cover_deletions(self, plan: DomainPlan) -> None:
+        """Map the old domain to the new one, for the moment between a deletion and its alias."""
+        old, new = plan.find(f"@{plan.old}"), plan.find(f"@{plan.new}")
+        if old is not None:
+            await self._move_alias(plan, old)
+        elif new is None or not plan.points_back(new):
+            await self._client.set_alias(f"@{plan.old}", [f"@{plan.new}"])
 
-    def _qualify(self, target: str) -> str:
-        """Append the old domain to a target that refers to a name in that domain."""
-        user = get_delimiter().split(target)[0]
-        if "@" in target or any(fold(each) in self._by_name for each in (target, user)):
-            return target
-        is_in_domain = any(fold(f"{each}@{self.old}") in self._by_name for each in (target, user))
-        return f"{target}@{self.old}" if is_in_domain else target
+    async def _rename_account(self, rename: AccountRename) -> None:
+        messages = await rename.run()
+        self._messages += messages
+        self._result.notes.extend(f"{rename.new}: {each}" for each in rename.notes)
 
-    def _check_conflicts(self) -> None:
-        conflicts, new_names = [], dict[str, str]()
-        for entry in filter(self._is_moving, self._entries):
-            name = self.rename(entry.name)
-            if len(name.encode()) > limits.ACCOUNT_ID_MAX_BYTES:
-                raise SettingsError(f"{name} is longer than {limits.ACCOUNT_ID_MAX_BYTES} bytes")
-            if name in new_names:
-                raise NameConflictError(
-                    f"{new_names[name]} and {entry.name} would both become {name}",
-                    "rename or delete one of them first",
-                )
-            new_names[name] = entry.name
-            existing = self._by_name.get(fold(name))
-            if existing is None or self._points_back(existing):
-                continue
-            # An interrupted rename may have copied an alias already.
-            copied, original = (
-                self._rename_all(map(self._qualify, each.targets)) for each in (existing, entry)
-            )
-            if entry.is_account or existing.is_account or copied != original:
-                conflicts.append(existing.name)
-        if conflicts:
-            listed = ", ".join(conflicts[:LISTED_NAMES_MAX])
-            raise NameConflictError(
-                f"{len(conflicts)} addresses already exist in {self.new}: {listed}"
-                + ", ..." * (len(conflicts) > LISTED_NAMES_MAX),
-                "rename or delete them first; an unfinished copy from an interrupted run may hold "
-                "new mail, so keep that",
-            )
+    async def _copy_alias(self, plan: DomainPlan, alias: DirectoryEntry) -> bool:
+        """Copy the current targets of an alias to its new name. Return False if it has moved."""
+        targets = await read_targets(self._client, alias.name)
+        if not targets or not plan.is_moving(alias._replace(targets=tuple(targets))):
+            return False
+        await self._client.set_alias(plan.get_new_alias_name(alias.name), plan.rename_all(targets))
+        return True
+
+    async def _move_alias(self, plan: DomainPlan, alias: DirectoryEntry) -> None:
+        if await self._copy_alias(plan, alias):
+            await self._client.set_alias(alias.name, [plan.rename(alias.name)])
+
+    async def _wait_for_gateways(self, plan: DomainPlan) -> None:
+        """Wait until no lookup can still miss a new name, so that the intent is not needed."""
+        await asyncio.sleep(self._names_created_s + DOMAIN_INTENT_MAX_AGE_S - time.monotonic())
+        if any(get_domain(e.name) == plan.new and fold(e.name) != e.name for e in plan.entries):
+            await wait_for_name_indexes(self._names_created_s, len(plan.entries))
 
 
-def _has_only_target(entry: DirectoryEntry, target: str) -> bool:
-    return [fold(each) for each in entry.targets] == [fold(target)]
+async def _load_plan(client: AsyncClient, old: str, new: str) -> DomainPlan:
+    for domain in (old, new):
+        if not is_valid_domain(domain):
+            raise SettingsError(f"{domain!r} is not a valid domain", "example: example.org")
+    old, new = ascii_domain(old), ascii_domain(new)
+    if old == new:
+        raise SettingsError("the old and the new domain are the same")
+    return DomainPlan(old, new, await list_entries(client))
+
+
+async def _check(
+    client: AsyncClient, operator: AsyncClient, plan: DomainPlan
+) -> DomainRenameResult:
+    """Check that everything can move, before the first change, and describe the plan."""
+    plan.check()
+
+    async def check_account(name: str) -> int:
+        account = await AccountRename(client, name, plan.rename(name)).check()
+        await export_passwords(client, operator, account.account_id)
+        return account.usage.messages
+
+    return DomainRenameResult(
+        plan.old,
+        plan.new,
+        accounts={each: plan.rename(each) for each in plan.accounts},
+        aliases={each.name: plan.rename(each.name) for each in plan.aliases},
+        referrers=[each.holder.name for each in plan.plan_targets()],
+        messages=sum(await _for_each(plan.accounts, check_account)),
+        notes=[],
+    )
+
+
+async def _remove_intent(client: AsyncClient, plan: DomainPlan) -> None:
+    cover = plan.find(f"@{plan.old}")
+    # Without a catch-all, the alias would make Postfix accept mail for unknown users.
+    if cover and plan.intents and not plan.is_moving(cover) and not plan.find(f"@{plan.new}"):
+        is_temporary = cover.targets_set_ms >= min(each.targets_set_ms for each in plan.intents)
+        await _delete_aliases(client, [cover] if is_temporary else [])
+    await _delete_aliases(client, plan.intents)
+
+
+async def _delete_aliases(client: AsyncClient, aliases: Iterable[DirectoryEntry]) -> None:
+    async def delete(alias: DirectoryEntry) -> None:
+        with contextlib.suppress(errors.AliasNotFoundError):
+            await client.delete_alias(alias.name)
+
+    await _for_each(aliases, delete)
+
+
+async def _for_each(items: Iterable[_T], step: Callable[[_T], Awaitable[_R]]) -> list[_R]:
+    return await run_concurrently((partial(step, each) for each in items), CONCURRENT_NAMES_MAX)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.accounts.dry_run import check_new_account
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.describe import format_size
 from mailraft.cluster.cli.mail import bulk, login, lookup, references, renaming, sessions, tables
@@ -25,10 +23,8 @@ from mailraft.cluster.cli.password_input import PasswordStdinOption
 from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes, parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
-from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
-    from mailraft.accounts.aliases.references import AliasChange
     from mailraft.accounts.management import AccountLimits, UpdatedAccount
     from mailraft.v1 import account_pb2
 
@@ -212,51 +208,8 @@ async def _update_accounts(
     run.exit_if_failed()
 
 
-@app.command()
-@client_command
-async def rename(
-    session: CommandSession,
-    account: AccountArgument,
-    new: Annotated[str, typer.Argument(metavar="NEW", help="The new account ID.")],
-    domains: references.DomainsOption = None,
-    yes: YesOption = False,
-    dry_run: DryRunOption = False,
-) -> None:
-    """Rename an account.
-
-    Mailboxes, messages, flags, dates, quota, passwords, Sieve scripts and queued outgoing mail are
-    copied, but expunged messages are not. Aliases are updated to the new name. The old account
-    stays online until the copy is complete, and is then deleted. Mail clients must download the
-    mail again. Copying passwords requires the admin certificate.
-
-    Example: mailraft account rename alice alice.miller
-    """
-    count = (await session.client.get_account(account)).usage.messages
-    if dry_run:
-        await check_new_account(session.client, new)
-    operator = await renaming.choose_password_client(session, account)
-    aliases = await references.load(session, domains or ())
-    changes: Sequence[AliasChange] = await aliases.plan_rename(account, new)
-    await references.warn_of_ambiguous(aliases, account)
-    await references.warn_of_new_account(session, new, replacing=account)
-    session.confirm(f"Rename {account} with {count} messages to {new}?", yes=yes or dry_run)
-
-    async def plan_aliases() -> Sequence[AliasChange]:
-        # Aliases may have changed during a long copy.
-        return await (await references.load(session, domains or ())).plan_rename(account, new)
-
-    if not dry_run:
-        with show_progress("copied", count, in_bytes=False) as bar:
-            count, changes = await renaming.rename_account(
-                session, account, new, bar, operator, plan_aliases
-            )
-    document = {"account": new, "before": account, "messages": count}
-    session.print_result(
-        f"renamed {account}→{new} messages={count}",
-        document | {"aliases": references.describe(changes)},
-        dry=dry_run,
-    )
-    references.show(session, changes)
+app.command()(renaming.rename)
+app.command("renames")(renaming.list_renames)
 
 
 @app.command()

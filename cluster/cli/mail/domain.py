@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from mailraft.cluster.cli.mail import renaming
-from mailraft.cluster.cli.output import emit, print_text
+from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.common.progress import show_progress
-
-if TYPE_CHECKING:
-    from mailraft.accounts.aliases.references import AliasChange
 
 app = typer.Typer(help="Domains: list, rename.", no_args_is_help=True, rich_markup_mode=None)
 
@@ -30,7 +25,7 @@ async def list_(session: CommandSession) -> None:
     Example: mailraft domain list
     """
     from mailraft.accounts.aliases.references import list_entries
-    from mailraft.accounts.renaming.domains import get_domain
+    from mailraft.accounts.renaming.intents import get_domain
 
     entries = await list_entries(session.client)
     accounts = Counter(get_domain(each.name) for each in entries if each.is_account)
@@ -54,6 +49,7 @@ async def rename(
         bool,
         typer.Option("--drop-old-addresses", help="Do not keep the old addresses as aliases."),
     ] = False,
+    abandon: renaming.AbandonOption = False,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -66,60 +62,50 @@ async def rename(
 
     Example: mailraft domain rename example.org example.com
     """
-    from mailraft.accounts.renaming.domains import DomainRename
+    from mailraft.accounts.renaming import domains
 
-    plan = await DomainRename.plan(session.client, old, new)
-    counts = f"accounts={len(plan.accounts)} aliases={len(plan.aliases)}"
-    counts += f" old_addresses={'dropped' if drop_old_addresses else 'kept'}"
-    operators = [await renaming.choose_password_client(session, each) for each in plan.accounts]
-    total = sum([(await session.client.get_account(e)).usage.messages for e in plan.accounts])
+    client = session.client
+    if abandon:
+        has_options = dry_run or drop_old_addresses
+        renaming.confirm_abandoning(session, old, new, yes=yes, has_options=has_options)
+        await domains.abandon_domain_rename(client, old, new)
+        session.print_result(f"abandoned {old}→{new}", {"domain": old, "abandoned": new})
+        return
+    operator = session.find_admin_client()
+    result = await domains.preview_domain_rename(client, old, new, operator=operator)
+    print_warnings(result.notes)
     session.confirm(
-        f"Move {len(plan.accounts)} accounts with {total} messages and {len(plan.aliases)} aliases "
-        f"from {plan.old} to {plan.new}{', and drop the old addresses' * drop_old_addresses}?",
+        f"Move {len(result.accounts)} accounts with {result.messages} messages and "
+        f"{len(result.aliases)} aliases from {result.old} to {result.new}"
+        f"{', and drop the old addresses' * drop_old_addresses}?",
         yes=yes or dry_run,
     )
-
-    async def keep_aliases() -> Sequence[AliasChange]:
-        return ()  # They reach the account through its old address until all accounts have moved.
-
     if not dry_run:
-        await plan.map_domain()
-        with show_progress("copied", total, in_bytes=False) as bar:
-            for account, operator in zip(plan.accounts, operators, strict=True):
-                renamed = plan.rename(account)
-                try:
-                    await plan.release_name(account)
-                    await renaming.rename_account(
-                        session, account, renamed, bar, operator, keep_aliases
-                    )
-                    await plan.keep_old_address(account)
-                except BaseException:
-                    print_text(_describe_recovery(account, renamed), err=True)
-                    raise
-        await plan.move_aliases(drop_old_addresses=drop_old_addresses)
+        with (
+            show_progress("copied", result.messages, in_bytes=False) as bar,
+            renaming.explain_resuming(),
+        ):
+            result = await domains.rename_domain(
+                client, old, new, operator=operator, drop_old_addresses=drop_old_addresses, bar=bar
+            )
+        print_warnings(result.notes)
     document = {
-        "domain": plan.new,
-        "before": plan.old,
-        "messages": total,
-        "accounts": [plan.rename(each) for each in plan.accounts],
-        "aliases": [plan.rename(each) for each in plan.aliases],
-        "updated_aliases": plan.referrers,
+        "domain": result.new,
+        "before": result.old,
+        "messages": result.messages,
+        "accounts": list(result.accounts.values()),
+        "aliases": list(result.aliases.values()),
+        "updated_aliases": result.referrers,
         "old_addresses_kept": not drop_old_addresses,
         "dry_run": dry_run,
     }
     session.print_result(
-        f"renamed {plan.old}→{plan.new} {counts} messages={total}", document, dry=dry_run
+        f"renamed {result.old}→{result.new} accounts={len(result.accounts)} "
+        f"aliases={len(result.aliases)} "
+        f"old_addresses={'dropped' if drop_old_addresses else 'kept'} "
+        f"messages={result.messages}",
+        document,
+        dry=dry_run,
     )
     if dry_run:
-        names = (*plan.accounts, *plan.aliases)
-        session.print_table(("BEFORE", "AFTER"), [(each, plan.rename(each)) for each in names])
-
-
-def _describe_recovery(old: str, new: str) -> str:
-    """Return the steps after an interruption that a later run cannot take by itself."""
-    return (
-        f"if {old} still exists, {new} may have received mail that it lacks, so keep that mail "
-        f"before you delete the copy\n"
-        f"if {old} no longer exists, keep its address with: "
-        f"{shlex.join(['mailraft', 'alias', 'set', old, new])}"
-    )
+        session.print_table(("BEFORE", "AFTER"), [*(result.accounts | result.aliases).items()])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -11,7 +11,7 @@ from mailraft.cluster.cli.output import Output, print_text, print_warnings
 from mailraft.cluster.cli.session import CommandSession
 
 if TYPE_CHECKING:
-    from mailraft.accounts.aliases.references import AliasChange, AliasReferences
+    from mailraft.accounts.aliases.references import AliasChange
 
 DomainsOption = Annotated[
     list[str] | None,
@@ -24,34 +24,11 @@ DomainsOption = Annotated[
 ]
 
 
-async def load(session: CommandSession, domains: Iterable[str] = ()) -> AliasReferences:
-    """Read all alias targets, or warn if the certificate is not permitted to list aliases."""
-    from mailraft.accounts.aliases.warnings import load_references
-
-    references, warnings = await load_references(session.client, domains)
-    print_warnings(warnings)
-    return references
-
-
-async def warn_of_new_account(session: CommandSession, account: str, replacing: str = "") -> None:
-    """Warn of the effects of a new name on other names. `replacing` is the old name in a rename."""
-    from mailraft.accounts.new_names import check_new_accounts
-
-    print_warnings(await check_new_accounts(session.client, [account], replacing=replacing))
-
-
 async def warn_of_stale(session: CommandSession, account: str = "") -> None:
     """Warn of the targets that receive no mail because their account was deleted and recreated."""
     from mailraft.accounts.aliases.warnings import describe_stale
 
     print_warnings(await describe_stale(session.client, account))
-
-
-async def warn_of_ambiguous(references: AliasReferences, account: str) -> None:
-    """Warn of targets that are left unchanged because their domain may be external."""
-    from mailraft.accounts.aliases.warnings import describe_ambiguous
-
-    print_warnings(await describe_ambiguous(references, account))
 
 
 def describe(changes: Sequence[AliasChange]) -> list[dict[str, object]]:

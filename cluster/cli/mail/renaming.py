@@ -1,56 +1,127 @@
-"""The steps that `account rename` and `domain rename` share."""
+"""The `mailraft account rename` and `account renames` commands."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated
 
-from mailraft.cluster.cli.output import print_text
-from mailraft.cluster.cli.session import CommandSession
-from mailraft.cluster.errors import ClusterError
-from mailraft.common.progress import ProgressBar
-from mailraft.wire import errors
+import typer
 
-if TYPE_CHECKING:
-    from mailraft.accounts.aliases.references import AliasChange
-    from mailraft.client import AsyncClient
+from mailraft.cluster.cli.mail import references
+from mailraft.cluster.cli.output import emit, print_text, print_warnings
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
+from mailraft.common.errors import SettingsError
+from mailraft.common.progress import show_progress
 
-
-async def choose_password_client(session: CommandSession, account: str) -> AsyncClient:
-    """Return a client that may export the account's passwords, if it has any."""
-    if not await session.client.list_passwords(account):
-        return session.client
-    try:
-        await session.admin_client.export_passwords(account)
-    except (ClusterError, errors.PermissionDeniedError, errors.UnimplementedError) as error:
-        raise ClusterError(
-            f"the passwords of {account} cannot be copied: {error.message}",
-            "this requires the admin certificate, and routers and nodes of 0.5.0 or later",
-        ) from None
-    return session.admin_client
+AbandonOption = Annotated[
+    bool, typer.Option("--abandon", help="Give up the unfinished rename between these names.")
+]
 
 
-async def rename_account(
+@client_command
+async def rename(
     session: CommandSession,
-    old: str,
-    new: str,
-    bar: ProgressBar,
-    operator: AsyncClient,
-    plan_aliases: Callable[[], Awaitable[Sequence[AliasChange]]],
-) -> tuple[int, Sequence[AliasChange]]:
-    """Rename one account, and return the number of its messages and the changes to aliases.
+    account: Annotated[str, typer.Argument(metavar="ACCOUNT", help="Account ID.")],
+    new: Annotated[str, typer.Argument(metavar="NEW", help="The new account ID.")],
+    domains: references.DomainsOption = None,
+    drop_old_address: Annotated[
+        bool, typer.Option("--drop-old-address", help="Do not keep the old name as an alias.")
+    ] = False,
+    abandon: AbandonOption = False,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Rename an account.
 
-    If the rename fails, this prints what it has left behind.
+    Mailboxes, messages, flags, dates, quota, passwords, Sieve scripts and queued outgoing mail are
+    copied, but expunged messages are not. The old account stays online until the copy is complete.
+    Its name then becomes an alias, so it still receives mail and serves as a login name, and other
+    aliases are updated. Mail clients must download the mail again. Copying passwords requires the
+    admin certificate. Run the command again to resume after an interruption.
+
+    Example: mailraft account rename alice alice.miller
     """
-    from mailraft.accounts.renaming.account import AccountRename
+    from mailraft.accounts.renaming import account as renaming
 
-    renaming = AccountRename(session.client, old, new, bar, operator, plan_aliases)
+    client, local = session.client, domains or ()
+    if abandon:
+        confirm_abandoning(session, account, new, yes=yes, has_options=dry_run or drop_old_address)
+        await renaming.abandon_account_rename(client, account, new, domains=local)
+        session.print_result(f"abandoned {account}→{new}", {"account": account, "abandoned": new})
+        return
+    operator = session.find_admin_client()
+    result = await renaming.preview_account_rename(
+        client, account, new, operator=operator, domains=local
+    )
+    print_warnings(result.notes)
+    session.confirm(
+        f"Rename {account} with {result.messages} messages to {new}?", yes=yes or dry_run
+    )
+    if not dry_run:
+        with show_progress("copied", result.messages, in_bytes=False) as bar, explain_resuming():
+            result = await renaming.rename_account(
+                client,
+                account,
+                new,
+                operator=operator,
+                domains=local,
+                keep_old_address=not drop_old_address,
+                bar=bar,
+            )
+        print_warnings(result.notes)
+    document = {
+        "account": new,
+        "before": account,
+        "messages": result.messages,
+        "aliases": references.describe(result.alias_changes),
+        "old_address_kept": not drop_old_address,
+    }
+    session.print_result(
+        f"renamed {account}→{new} messages={result.messages}", document, dry=dry_run
+    )
+    references.show(session, result.alias_changes)
+
+
+@client_command
+async def list_renames(session: CommandSession) -> None:
+    """List the account and domain renames that are running or were interrupted.
+
+    Repeat a rename to finish it, or add --abandon to give it up. The stage is "copying" while the
+    old name is in use, "finishing" once the new account has taken over, and "orphaned" if the old
+    account was deleted before its copy was complete.
+
+    Example: mailraft account renames
+    """
+    from mailraft.accounts.renaming.intents import list_unfinished
+
+    renames = await list_unfinished(session.client)
+    emit(
+        session.output,
+        [each._asdict() for each in renames],
+        ("KIND", "OLD", "NEW", "STAGE"),
+        [tuple(each) for each in renames],
+    )
+
+
+def confirm_abandoning(
+    session: CommandSession, old: str, new: str, *, yes: bool, has_options: bool
+) -> None:
+    """Ask whether to abandon a rename. `has_options` is true if other options contradict that."""
+    if has_options:
+        raise SettingsError(
+            "--abandon cannot be combined with --dry-run or with dropping addresses"
+        )
+    session.confirm(f"Abandon the rename of {old} to {new}?", yes=yes)
+
+
+@contextmanager
+def explain_resuming() -> Iterator[None]:
+    """Say how to continue if the rename in this block fails or is interrupted."""
     try:
-        count = await renaming.run()
+        yield
     except BaseException:
-        if status := renaming.describe_interruption():
-            print_text(status, err=True)
+        print_text(
+            "the rename is unfinished; repeat the command to resume it, or add --abandon", err=True
+        )
         raise
-    for note in renaming.notes:
-        print_text(note, err=True)
-    return count, renaming.alias_changes

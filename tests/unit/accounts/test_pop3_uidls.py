@@ -6,6 +6,7 @@ import pytest
 
 from imap_gateway import run_single_node
 from mailraft.accounts.renaming.account import AccountRename
+from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.uidls.preserving import assign_uidls
 from mailraft.accounts.uidls.saved_uidls import SavedUidl
 from mailraft.client import AsyncClient
@@ -87,7 +88,8 @@ async def rename(client, old, new, during=None):
     """Rename an account and return the notes. `during` is awaited after the first copy."""
 
     async def plan_aliases():
-        if during:
+        # Aliases are planned again after the deletion of the old account.
+        if during and await read_account(client, old):
             await during()
         return []
 

@@ -13,10 +13,10 @@ import pytest
 from imap_gateway import run_single_node
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.copy.documents import DocumentWriter
-from mailraft.accounts.copy.rename_documents import DocumentCopy
+from mailraft.accounts.copy.mirror import AccountMirror
 from mailraft.accounts.lessons import Verdict, build_entry_ref, store_lessons
 from mailraft.accounts.queue.entries import Entry, now_ms
-from mailraft.accounts.renaming import account as rename
+from mailraft.accounts.renaming import protocol as rename
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -244,7 +244,7 @@ async def run_rename(client: AsyncClient) -> rename.AccountRename:
     """Rename alice to ann."""
 
     async def plan_aliases() -> list[AliasChange]:
-        # From here on, mail for the aliases reaches the new account and must be filtered.
+        # From here on, gateways of 0.5.0 deliver to the new account, and must filter the mail.
         assert SCRIPTS.items() <= (await read(client, "ann")).items()
         return []
 
@@ -257,15 +257,20 @@ async def run_rename(client: AsyncClient) -> rename.AccountRename:
 def run_before(
     monkeypatch: pytest.MonkeyPatch, method: str, *steps: Callable[[], Awaitable[object]]
 ) -> None:
-    """Run one of the steps before each call of a method of DocumentCopy."""
-    original, pending = getattr(DocumentCopy, method), list(steps)
+    """Run one of the steps before each call of a method of AccountMirror or AccountRename.
 
-    async def interleave(self: DocumentCopy, *arguments: object) -> None:
+    The freeze of the old account expires at once, so that the steps can write to it.
+    """
+    owner = AccountMirror if hasattr(AccountMirror, method) else rename.AccountRename
+    original, pending = getattr(owner, method), list(steps)
+
+    async def interleave(self: object, *arguments: object) -> object:
         if pending:
             await pending.pop(0)()
-        await original(self, *arguments)
+        return await original(self, *arguments)
 
-    monkeypatch.setattr(DocumentCopy, method, interleave)
+    monkeypatch.setattr(owner, method, interleave)
+    monkeypatch.setattr(rename, "FREEZE_MS", 0)
 
 
 async def test_a_rename_keeps_documents_and_times(
@@ -317,21 +322,16 @@ async def test_a_rename_waits_for_a_mail_that_is_being_sent(
 async def test_a_rename_notices_that_the_last_document_was_deleted(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Mail that is queued during a catch-up and then sent does not remain in the copy."""
-    created = await client.create_account("ann")
-    copy = DocumentCopy(client, "alice", created, (await client.list_messages("alice")).state)
-    await copy.catch_up()
-    await client.write_documents("alice", [DeleteDocument(each) for each in PORTABLE | QUEUE])
+    """Mail that is queued during the copy and then sent does not remain in the copy."""
 
     async def enqueue() -> None:
+        await client.write_documents("alice", [DeleteDocument(each) for each in PORTABLE | QUEUE])
         changes = [PutDocument(name, content, due_time_ms=5) for name, content in QUEUE.items()]
         await client.write_documents("alice", changes)
 
-    run_before(monkeypatch, "_copy", enqueue)
-    await copy.catch_up()
-    await finish_sending(client)
-    await copy.catch_up()
-    assert (await read(client, "ann"), copy.queued_mails) == ({}, 0)
+    run_before(monkeypatch, "schedule_fallback", enqueue, lambda: finish_sending(client))
+    await rename.AccountRename(client, "alice", "ann").run()
+    assert await read(client, "ann") == {}
 
 
 async def test_a_rename_omits_mail_that_is_sent_during_the_first_copy(
@@ -352,7 +352,9 @@ async def test_a_rename_omits_mail_that_is_sent_during_the_first_copy(
     assert await read(client, "ann") == PORTABLE
 
 
-@pytest.mark.parametrize(("method", "is_deleted"), [("transfer_lessons", False), ("release", True)])
+@pytest.mark.parametrize(
+    ("method", "is_deleted"), [("transfer_lessons", False), ("_release", True)]
+)
 async def test_an_interrupted_rename(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch, method: str, is_deleted: bool
 ) -> None:

@@ -193,6 +193,7 @@ def test_rename_carries_passwords_and_aliases(admin: Admin) -> None:
     assert dry.stdout == f"dry run: {result.stdout}"
     assert "ann@external.test" in result.stderr
     assert admin.aliases() == {
+        "ann": ["amy"],
         "a@example.org": ["amy", "amy+lists"],
         "b@example.org": ["ann@example.net", "ann@external.test", "amy"],
     }
@@ -215,7 +216,7 @@ def test_rename_keeps_the_copy_of_a_forwarded_address(admin: Admin) -> None:
     admin.client.create_account("ann")
     admin.client.set_alias("ann@example.org", ["ann@example.org", "x@external.test"])
     admin.run("rename", "ann", "amy", "--yes")
-    assert admin.aliases() == {"ann@example.org": ["amy", "x@external.test"]}
+    assert admin.aliases() == {"ann": ["amy"], "ann@example.org": ["amy", "x@external.test"]}
 
 
 @pytest.mark.slow

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from mailraft.accounts.renaming.account import AccountRename
+from mailraft.accounts.copy.mirror import AccountMirror
+from mailraft.accounts.renaming import protocol
 from mailraft.client import Client, NewMessage
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.mail import change
@@ -136,15 +137,16 @@ def test_rename(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
         client.update_mailbox(account, client.find_mailbox(account, "Late").id, name="Later")
 
     interleaved = [undo, change, lambda: client.deliver(build_message(11), to=[account])]
-    follow = AccountRename._catch_up
+    follow = AccountMirror.catch_up
 
-    async def catch_up_and_interleave(self: AccountRename, state: str) -> str:
-        state = await follow(self, state)
+    async def catch_up_and_interleave(self: AccountMirror) -> str:
+        state = await follow(self)
         if interleaved:
             interleaved.pop()()
         return state
 
-    monkeypatch.setattr(AccountRename, "_catch_up", catch_up_and_interleave)
+    monkeypatch.setattr(AccountMirror, "catch_up", catch_up_and_interleave)
+    monkeypatch.setattr(protocol, "FREEZE_MS", 0)  # The last changes come after it has expired.
     assert (
         shell.line("account", "rename", account, new, "--yes")
         == f"renamed {account}→{new} messages=11"

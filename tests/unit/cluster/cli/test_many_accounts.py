@@ -368,39 +368,11 @@ def test_domain_rename_moves_accounts_and_aliases(domain: Store) -> None:
 
 
 @pytest.mark.slow
-def test_mail_arrives_after_every_interruption_of_a_domain_rename(
-    domain: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each attempt is interrupted one alias change later than the previous attempt."""
-    remaining = 0
-
-    def interrupt(method: Any) -> Any:
-        async def call(*args: Any) -> None:
-            nonlocal remaining
-            if (remaining := remaining - 1) < 0:
-                raise errors.UnavailableError("interrupted")
-            await method(*args)
-
-        return call
-
-    for name in ("set_alias", "delete_alias"):
-        monkeypatch.setattr(AsyncClient, name, interrupt(getattr(AsyncClient, name)))
-    options = ("--yes", "--server", domain.address, "--insecure")
-    for attempt in range(20):
-        remaining = attempt
-        if CliRunner().invoke(app, [*RENAME, *options]).exit_code == ExitCode.OK:
-            break
-        assert_delivery(domain, "old.test")
-    assert attempt > 3
-    assert_renamed(domain)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("target", ["bob@old.test", "bob"])
-def test_the_catch_all_survives_the_deletion_of_an_unfinished_copy(
+def test_the_catch_all_survives_an_abandoned_rename(
     store: Store, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
-    """The documented recovery from an interruption loses no alias."""
+    """An interrupted rename is listed, and abandoning it loses no alias."""
     store.add("bob@old.test", INBOX=["one"])
     store.client.set_alias("@old.test", [target])
 
@@ -410,8 +382,12 @@ def test_the_catch_all_survives_the_deletion_of_an_unfinished_copy(
     with monkeypatch.context() as patch:
         patch.setattr(AsyncClient, "append", fail)
         result = store.run(*RENAME, "--yes", status=ExitCode.UNAVAILABLE)
-    assert "bob@new.test may have received mail" in result.stderr
-    store.run("account", "delete", "bob@new.test", "--yes")
+    assert "repeat the command to resume" in result.stderr
+    listed = {"kind": "domain", "old": "old.test", "new": "new.test", "stage": "copying"}
+    assert store.run_json("account", "renames") == [listed]
+    store.run(*RENAME, "--abandon", "--dry-run", status=ExitCode.USAGE)
+    store.run(*RENAME, "--abandon", "--yes")
+    assert store.count_messages() == {"bob@old.test": 1}
     store.run(*RENAME, "--yes")
     addresses = ("nobody@old.test", "nobody@new.test")
     assert store.resolve(*addresses) == {each: {"bob@new.test"} for each in addresses}

@@ -1,0 +1,58 @@
+"""Copies the passwords, the quota and the other settings of an account for a rename."""
+
+from __future__ import annotations
+
+from mailraft.accounts.addresses.rename_intents import CopyMark, without_marks
+from mailraft.client import AsyncClient, Consistency
+from mailraft.common.errors import ClusterError
+from mailraft.v1 import account_pb2
+from mailraft.wire import errors
+
+
+async def export_passwords(client: AsyncClient, operator: AsyncClient, name: str) -> dict[str, str]:
+    """Return the password hashes of an account. `operator` is used only if it has any."""
+    if not await client.list_passwords(name, consistency=Consistency.LINEARIZABLE):
+        return {}
+    try:
+        return await operator.export_passwords(name, consistency=Consistency.LINEARIZABLE)
+    except (errors.PermissionDeniedError, errors.UnimplementedError) as error:
+        raise ClusterError(
+            f"the passwords of {name} cannot be copied: {error.message}",
+            "this requires the admin certificate, and routers and nodes of 0.5.0 or later",
+        ) from None
+
+
+async def copy_settings(
+    client: AsyncClient,
+    operator: AsyncClient,
+    source: account_pb2.Account,
+    copy: account_pb2.Account,
+    copy_state: str,
+) -> None:
+    """Give the copy the settings and passwords of `source`, and mark it as complete.
+
+    Each write requires the copy to be in `copy_state`, so that a run that was suspended cannot
+    later restore an outdated password. Raises StateMismatchError if the copy has changed, which
+    includes a change by this function. A repeated call continues with what is left.
+    """
+    new = copy.account_id
+    hashes = await export_passwords(client, operator, source.account_id)
+    copied = await export_passwords(client, operator, new)
+    for name in copied.keys() - hashes.keys():
+        await client.delete_password(new, name, if_in_state=copy_state)
+    for name, stored in hashes.items() - copied.items():
+        await client.set_password(new, stored, name=name, if_in_state=copy_state)
+    if source.last_login_time_ms > copy.last_login_time_ms:
+        await client.record_login(new, source.last_login_time_ms)
+    if source.disabled != copy.disabled:
+        set_disabled = client.disable_account if source.disabled else client.enable_account
+        await set_disabled(new, if_in_state=copy_state)
+    mark = CopyMark(source.account_id, source.incarnation, is_complete=True)
+    await client.update_account(
+        new,
+        max_bytes=source.quota.max_bytes,
+        max_messages=source.quota.max_messages,
+        attributes=without_marks(source.attributes) | mark.to_attribute(),
+        undelete_window_ms=source.undelete_window_ms,
+        if_in_state=copy_state,
+    )
