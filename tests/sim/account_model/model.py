@@ -65,7 +65,7 @@ class AccountChecker:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._bodies: dict[str, bytes] = {}
+        self._bodies: dict[str, bytes] = {}  # A blob id is valid only within its account.
         self._uids: dict[tuple, str] = {}
 
     async def check(
@@ -76,6 +76,7 @@ class AccountChecker:
         Without `ordered`, the order of the messages may differ, and the model adopts the stored
         one. `is_owner` means that the person's mail clients see this account.
         """
+        self._bodies.clear()
         listed = await self._client.list_mailboxes(name)
         path_by_id = paths.split_paths(listed)
         stored = {path_by_id[each.id]: (each.role, each.subscribed) for each in listed}

@@ -13,8 +13,10 @@ import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
+from tests.sim.account_model.meddler import Meddler
 from tests.sim.account_model.model import AccountChecker, ModelAccount
 from tests.sim.account_model.user import User
 
@@ -41,16 +43,16 @@ Command = Callable[[AsyncClient], Awaitable[object]]
 class _InterceptedDispatcher:
     """A dispatcher that awaits `on_call` before each call is sent, and after its response."""
 
-    def __init__(self, dispatcher, on_call: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, dispatcher, on_call: Callable[[bool], Awaitable[None]]) -> None:
         self._dispatcher, self._on_call = dispatcher, on_call
 
     def __getattr__(self, name: str):
         return getattr(self._dispatcher, name)
 
     async def unary(self, *arguments):
-        await self._on_call()
+        await self._on_call(False)
         response = await self._dispatcher.unary(*arguments)
-        await self._on_call()
+        await self._on_call(True)
         return response
 
 
@@ -72,6 +74,7 @@ class Scenario:
         self._resolver, self._checker = AddressResolver(client, DOMAINS), AccountChecker(client)
         self._name, self._domains = f"anna@{DOMAINS[0]}", iter(DOMAINS[1:])
         self._backup: tuple[str, ModelAccount] | None = None
+        self._meddler: Meddler | None = None
         self._turn: asyncio.Task[None] | None = None
         self._next_name, self._is_backup_current = "", False
         self.log: list[str] = []
@@ -173,6 +176,8 @@ class Scenario:
             for _ in range(self._random.randrange(40)):
                 await self.user.act()
         name, saved = self._backup
+        if self._random.random() < 0.5:
+            await self._restore_while_in_use(name)
         self.log.append("admin: restore in place")
         await self._run_with_kills(lambda client: self._restore(client, name), with_user=False)
         restored = copy.deepcopy(saved)
@@ -182,13 +187,33 @@ class Scenario:
         await self._checker.check(name, restored, ordered=False)
         self._counts["restores"] += 1
 
+    async def _restore_while_in_use(self, name: str) -> None:
+        """Restore an account that keeps changing, which has no single correct result.
+
+        The restore must finish, and keep the mail that arrives after its first call. A second
+        restore must then reach the backup's state from whatever is left.
+        """
+        self.log.append("admin: restore in place while the account is in use")
+        self._meddler = Meddler(self._client, name, self._random.getrandbits(32), self.log)
+
+        async def restore(client: AsyncClient) -> None:
+            await self._finish_turn()
+            self._meddler.begin_restore()
+            await self._restore(client, name)
+
+        await self._run_with_kills(restore, with_user=True)
+        await self._meddler.check_deliveries()
+        self._counts.update(operations=self._meddler.operations, restores=1)
+        self._meddler = None
+
     async def _restore_into_new_account(self) -> None:
         if self._backup is None:
             await self._back_up()
         (name, saved), into = self._backup, f"copy{next(self._numbers)}@catch.example"
         self.log.append(f"admin: restore {name} into {into}")
         await self._run_with_kills(lambda client: self._restore(client, name, into), with_user=True)
-        await self._checker.check(into, saved, is_owner=False)
+        # Another account must not start to forward mail, so its script is not activated.
+        await self._checker.check(into, replace(saved, script=b""), is_owner=False)
         self._counts["restores"] += 1
 
     # ---- Interference
@@ -211,7 +236,7 @@ class Scenario:
         """Run a command, kill it after `calls` interceptions, and return whether it finished."""
         is_killed = False
 
-        async def on_call() -> None:
+        async def on_call(has_response: bool) -> None:
             nonlocal calls, is_killed
             if calls == 0 and not is_killed:
                 is_killed = True
@@ -219,6 +244,8 @@ class Scenario:
             if is_killed:
                 raise asyncio.CancelledError
             calls -= 1
+            if self._meddler is not None and has_response:
+                self._meddler.is_restore_running = True
             if self._random.random() < activity:
                 await self._give_turn()
 
@@ -257,6 +284,8 @@ class Scenario:
             await self._nodes.stop(number)
             await self._nodes.start(number)
             self._counts["node restarts"] += 1
+        elif self._meddler is not None:
+            await self._meddler.act()
         else:
             await self._learn_next_name()
             await self.user.act()
