@@ -267,7 +267,17 @@ async def apply_plan(target: CopyTarget, plan: MailboxPlan, current: Sequence[Ma
                 )
                 continue
         if changes:
-            await target.write(client.update_mailbox, copy.id, **changes)
+            await _update(target, copy.id, changes)
+
+
+async def _update(target: CopyTarget, mailbox_id: str, changes: Mapping[str, Any]) -> None:
+    try:
+        await target.write(target.client.update_mailbox, mailbox_id, **changes)
+    except errors.BadFieldError as error:
+        if not changes.get("parent_id"):
+            raise
+        # The user has just moved the parent below this mailbox, so a new plan is needed.
+        raise errors.MailboxNotFoundError(f"the parent mailbox has been moved: {error}") from error
 
 
 async def remove_surplus(target: CopyTarget, plan: MailboxPlan) -> list[str]:

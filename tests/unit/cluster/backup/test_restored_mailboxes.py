@@ -146,6 +146,22 @@ async def test_mail_that_arrives_while_the_backup_is_read(client, back_up):
     assert await read_subjects(client) == {"INBOX": ["meanwhile"]}
 
 
+async def test_a_folder_that_is_moved_during_a_restore(client, back_up):
+    """The restore starts over if the user puts the future parent of a folder below that folder."""
+    parent = await client.create_mailbox("anna", "Parent")
+    child = await client.create_mailbox("anna", "Child", parent_id=parent.id)
+    restore, pending = await back_up(), [child.id]
+    await client.update_mailbox("anna", child.id, parent_id="")
+
+    async def interfere(request):
+        if type(request).__name__ == "UpdateMailboxRequest" and pending:
+            await client.update_mailbox("anna", parent.id, parent_id=pending.pop())
+
+    with intercept_calls(interfere):
+        await restore()
+    assert list(await read_subjects(client)) == ["INBOX", "Parent", "Parent/Child"]
+
+
 @pytest.mark.slow
 async def test_a_killed_restore_completes_the_passwords(client, back_up):
     """An account that a killed restore has created gets its remaining passwords."""
@@ -195,5 +211,13 @@ async def test_random_accounts_and_kills(client, back_up, monkeypatch, seed):
     assert await read_contents(client, "bob") == expected
     for _ in range(30):
         await user.act()
+
+    async def interfere(_):
+        if rng.random() < 0.1:
+            await user.act()
+
+    # A restore must also get through while the user changes the target.
+    with intercept_calls(interfere):
+        await restore(keep_new=seed % 2 == 1)
     await restore_with_kills()
     assert ignore_order(await read_contents(client, "anna")) == ignore_order(expected)
