@@ -7,7 +7,7 @@ because `anna` and `anna@example.org` may be two people, and only gateways know 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
@@ -74,16 +74,13 @@ class NewNameCheck:
         )
 
 
-async def check_new_accounts(
-    client: AsyncClient, account_ids: Iterable[str], *, replacing: str = ""
-) -> list[str]:
-    """Return the warnings for new accounts. `replacing` is the old name in a rename."""
-    check = NewNameCheck(client)
-    return [
-        warning
-        for account_id in account_ids
-        for warning in await check.check_account(account_id, replacing=replacing)
-    ]
+async def check_if_new(client: AsyncClient, account_id: str) -> list[str]:
+    """Return the warnings for an account that an operation creates unless it exists."""
+    try:
+        await client.get_account(account_id)
+    except errors.AccountNotFoundError:
+        return await NewNameCheck(client).check_account(account_id)
+    return []
 
 
 async def _find_warnings(listing: _NameListing, entry: DirectoryEntry, replacing: str) -> list[str]:

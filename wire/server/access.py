@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from mailraft.internal.v1 import pack_service_pb2
-from mailraft.v1 import batch_pb2, session_pb2
+from mailraft.v1 import batch_pb2, delivery_pb2, session_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, limits, method_policies
 from mailraft.wire.server import account_scope
@@ -279,9 +279,16 @@ def list_named_accounts(request: Any) -> list[str]:
         names = [request.query.account_pattern]
     elif isinstance(request, pack_service_pb2.MoveMessagesRequest):
         names = [each.account_id for each in request.accounts]
+    elif isinstance(request, delivery_pb2.DeliverMessagesRequest):
+        names = [each.account_id for delivery in request.deliveries for each in delivery.recipients]
+    elif isinstance(request, batch_pb2.ExecuteRequest):
+        items = (
+            getattr(each, field) for each in request.items if (field := each.WhichOneof("request"))
+        )
+        names = [name for item in items for name in list_named_accounts(item)]
     else:
         names = [getattr(request, "account_id", "")]
-    return [name[: limits.ACCOUNT_ID_MAX_BYTES] for name in names] or [""]
+    return [*dict.fromkeys(name[: limits.ACCOUNT_ID_MAX_BYTES] for name in names if name)] or [""]
 
 
 def _require_default_accounts(request: Any) -> None:

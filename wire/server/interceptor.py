@@ -257,7 +257,12 @@ class _InterceptedMethod:
         self, request: Any, caller: Principal | None, context: Any, denial_reason: str = ""
     ) -> None:
         """Write an audit entry for each account of a request, which is None if it was not read."""
-        for account in access.list_named_accounts(request):
+        accounts = access.list_named_accounts(request)
+        if denial_reason:
+            # A denied call gets one entry, so that it cannot use up the rate limit for denials.
+            forbidden = [each for each in accounts if caller and each not in caller.accounts]
+            accounts = (forbidden or accounts)[:1]
+        for account in accounts:
             entry = AuditEntry(self._path, caller, context.peer(), denial_reason, account)
             self._server.record(entry)
 
@@ -296,7 +301,7 @@ class _InterceptedMethod:
                 f"denied {filtered.denied_count} items for accounts that the certificate does "
                 "not allow"
             )
-            self._server.record(AuditEntry(self._path, caller, context.peer(), reason))
+            self._record(request, caller, context, reason)
         return filtered.request, filtered.merge_denials
 
 

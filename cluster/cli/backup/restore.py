@@ -118,6 +118,7 @@ async def restore_account(
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     async with _open_target(session) as target:
+        await references.warn_if_new(session, into or account)
         with show_progress("restoring", 0) as bar:
             result = await restore.restore_account(
                 backup_store,

@@ -24,6 +24,13 @@ DomainsOption = Annotated[
 ]
 
 
+async def warn_if_new(session: CommandSession, account: str) -> None:
+    """Warn of the effects that an account has on other names, unless it exists already."""
+    from mailraft.accounts.new_names import check_if_new
+
+    print_warnings(await check_if_new(session.client, account))
+
+
 async def warn_of_stale(session: CommandSession, account: str = "") -> None:
     """Warn of the targets that receive no mail because their account was deleted and recreated."""
     from mailraft.accounts.aliases.warnings import describe_stale

@@ -151,8 +151,8 @@ async def test_delivery_checks_each_recipient(ports: ServingPorts, port: str) ->
         ports.addresses["router"], certs=ports.certs, name="client"
     ) as unrestricted:
         assert not (await unrestricted.list_messages(OTHER)).messages
-    assert "board" not in (ports.directory / f"{port}.audit.jsonl").read_text()
-    assert ports.read_audit_log(port)[-1]["caller"] == "service/team"
+    denial = ports.read_audit_log(port)[-1]
+    assert (denial["caller"], denial["account"]) == ("service/team", OTHER)
 
 
 @BOTH_PORTS

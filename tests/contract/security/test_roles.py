@@ -251,6 +251,7 @@ async def test_operator_reads_are_audited(ports: ServingPorts) -> None:
         ("/mailraft.v1.BatchService/Execute", batch.SerializeToString()),
     )
     for port, address in ports.addresses.items():
+        (ports.directory / f"{port}.audit.jsonl").touch()
         before = len(ports.read_audit_log(port))
         for name in ("client", "admin"):
             async with open_channel(address, Credentials(ports.certs, name)) as channel:
