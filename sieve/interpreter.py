@@ -43,7 +43,7 @@ def compile_script(
 
     The time is linear in the size of the script, and reaches seconds for the largest. A server
     should therefore call this function in a worker thread, which is safe. `pause` is called very
-    often, and lets that thread give way to others or end with an exception.
+    often, and lets that thread yield to others or end with an exception.
     """
     octets = source if isinstance(source, bytes) else to_octets(source)
     try:

@@ -190,8 +190,8 @@ class StoredMailFilter:
             if existing is None:
                 change.copies.append(destination)
             elif missing := tuple(each for each in destination.keywords if each not in existing[1]):
-                room = limits.KEYWORDS_PER_MESSAGE_MAX - len(existing[1])
-                change.copy_keywords |= {existing[0]: missing[:room]} if room else {}
+                capacity = limits.KEYWORDS_PER_MESSAGE_MAX - len(existing[1])
+                change.copy_keywords |= {existing[0]: missing[:capacity]} if capacity else {}
 
     async def _find_mailbox(self, action: Store, change: MessageChange) -> MailboxRef | None:
         """Return the mailbox of an action, or record why there is none."""

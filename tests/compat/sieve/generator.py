@@ -25,6 +25,7 @@ EXTENSIONS = (
     *("mailboxid", "special-use", "date", "index", "regex", "reject", "ereject", "vacation"),
     *("vacation-seconds", "duplicate", "include", "ihave", "environment", "encoded-character"),
     *("editheader", "spamtest", "spamtestplus", "virustest", "mime", "foreverypart", "extracttext"),
+    "enotify",
 )
 _MODIFIERS = (
     *("", "", ":lower", ":upper", ":lowerfirst", ":upperfirst", ":length", ":quotewildcard"),
@@ -121,6 +122,8 @@ class _CaseGenerator:
                 statements.insert(rng.randint(0, len(statements)), Statement(f"{command};"))
         if not self._has_variables and rng.random() < 0.3:
             statements.append(Statement(self._vacation()))
+        if rng.random() < 0.2 and not self._execute:
+            statements += [Statement(self._notify()) for _ in range(rng.randint(1, 2))]
         if rng.random() < 0.05 and not self._execute:
             statements[0] = self._damage(statements[0])
         omitted = set() if self._has_variables else {"variables", "extracttext"}
@@ -135,6 +138,19 @@ class _CaseGenerator:
             tuple(included),
             self._execute,
         )
+
+    def _notify(self) -> str:
+        rng = self._rng
+        recipients = "%2C".join(f"{name}@example.com" for name in rng.sample("abc", 2))
+        query = rng.choice(("", "?subject=New%20mail", "?cc=d@example.com&body=Hello"))
+        uri = quote(f"mailto:{recipients}{query}")
+        importance = self._maybe(f':importance "{rng.randint(1, 3)}"')
+        command = join("notify", importance, self._maybe(':message "Alarm"'), uri)
+        tests = (
+            f"valid_notify_method [{uri}, {quote(rng.choice(('mailto:e@example.com', 'tel:1')))}]",
+            f'notify_method_capability {uri} "online" {quote(rng.choice(("maybe", "yes")))}',
+        )
+        return f"if {rng.choice(('true', *tests))} {{ {command}; }}"
 
     def _damage(self, statement: Statement) -> Statement:
         """Delete or repeat one token, to compare which scripts the two compilers refuse."""

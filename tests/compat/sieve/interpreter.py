@@ -75,6 +75,8 @@ def _describe_actions(actions: Sequence[sieve.Action]) -> Iterator[str]:
             case sieve.Vacation():
                 reason = to_octets(action.reason).decode(errors="replace")
                 yield f"vacation {(action.interval_s, action.subject, action.sender, reason)}"
+            case sieve.Notify(recipient, notification):
+                yield f"notify {(recipient, notification.importance, notification.subject)}"
             case sieve.MarkDuplicate():
                 yield "track duplicate"
 

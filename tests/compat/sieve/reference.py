@@ -29,6 +29,7 @@ from mailraft.sieve.scanners import Scanner
 PROGRAM = shutil.which("sieve-test")
 UNAVAILABLE = "Debian's package dovecot-sieve is not installed"
 _MAILDIR_FLAGS = {"D": "\\Draft", "F": "\\Flagged", "R": "\\Answered", "S": "\\Seen"}
+_NOTIFICATION = re.compile(r" \* send notification with method .*?\n\n", re.DOTALL)
 _VACATION = re.compile(
     r" \* send vacation message:\n(.*?)\nSTART MESSAGE\n(.*)\nEND MESSAGE\n", re.DOTALL
 )
@@ -134,6 +135,12 @@ def _parse(output: str) -> list[str]:
         details = (int(values["seconds"]), values.get("subject"), values.get("from"), vacation[2])
         actions.append(f"vacation {details}")
         output = output.replace(vacation[0], "")
+    for notification in _NOTIFICATION.finditer(output):
+        values = dict(re.findall(r"=> (\w+) *: (.*)", notification[0]))
+        for recipient in re.findall(r"\+ (?:To|Cc): (.*)", notification[0]):
+            details = (recipient, int(values["importance"]), values.get("subject"))
+            actions.append(f"notify {details}")
+    output = _NOTIFICATION.sub("", output)
     mailboxes = set()
     for action, effects in re.findall(r"^ \* (.*)\n((?: +\+ .*\n)*)", output, re.MULTILINE):
         kind, _, argument = action.partition(": ")

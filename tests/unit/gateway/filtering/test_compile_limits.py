@@ -82,7 +82,7 @@ async def test_an_evicted_script_is_not_compiled_for_each_message(node, compiled
 
 
 async def test_the_error_of_a_large_script_is_cached(node, compiled):
-    """A script that does not compile needs almost no room, and keeps reporting its own error."""
+    """A script that does not compile needs almost no memory, and keeps reporting its own error."""
     address, store = node
     user = await User.create(store, pad("nonsense;", 100_000))
     async with run_filtering_gateway(address, FilterOptions(cache_bytes=10_000)) as gateway:
