@@ -368,6 +368,8 @@ class NodeServer:
         self._start_task(self._derive_again.run(sleep), "derive again")
         if self.cold_access.is_configured:
             self._start_task(self.cold.scheduler.run(sleep), "cold storage")
+            claims = self.cold.claims.run(self.cold.context, self._replicas_to_maintain, sleep)
+            self._start_task(claims, "cold storage claims")
             self._start_task(self.cold.reclaimer.run(sleep), "cold disk space")
         return f"{options.listen_address.rpartition(':')[0]}:{port}"
 
@@ -484,7 +486,9 @@ class NodeServer:
             lambda replica: (
                 self.pack_scrub.find_problem(replica.group)
                 or self.cold.scheduler.get_problem(replica)
+                or self.cold.claims.get_problem(replica)
             ),
+            self.cold.claims.is_shared,
         )
 
         def get_recall_space_bytes() -> int:
@@ -535,6 +539,7 @@ class NodeServer:
             runtime.replicas,
             self.pack_scrub,
             self.cold.scheduler.get_shard,
+            self.cold.claims,
             lambda: view.feature_level,
         )
         recovery = RecoveryService(

@@ -66,7 +66,7 @@ def build_registries() -> list[CollectorRegistry]:
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
     node.register(PageCache())
     node.register(
-        ColdStateCollector(ColdState(cast("Any", SimpleNamespace(problem="")), list, str))
+        ColdStateCollector(ColdState(cast("Any", SimpleNamespace(problem="")), list, str, bool))
     )
     dispatcher = cast("Any", _fake_dispatcher())
     router.register(DispatchCollector(lambda: dispatcher))

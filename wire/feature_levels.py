@@ -56,6 +56,8 @@ SESSIONS = 4
 WITNESSES = 4
 # Old bodies can be moved to object storage.
 COLD_STORAGE = 4
+# A shard claims its packs in the bucket, which reveals a copy of the cluster, and can be detached.
+COLD_CLAIMS = 5
 # A restore or a rename can store messages regardless of the quota.
 IGNORE_QUOTA = 5
 # The append that fills an account can exceed its quota by a given amount.
@@ -153,6 +155,12 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.UndeleteMessages.ignore_quota": IGNORE_QUOTA,
+        "mailraft.internal.v1.ColdCommand.renew_claim": COLD_CLAIMS,
+        "mailraft.internal.v1.ColdCommand.begin_detach": COLD_CLAIMS,
+        "mailraft.internal.v1.ColdCommand.finish_detach": COLD_CLAIMS,
+        "mailraft.internal.v1.ColdShardRecord.claims": COLD_CLAIMS,
+        "mailraft.internal.v1.ColdShardRecord.claim_history": COLD_CLAIMS,
+        "mailraft.internal.v1.ColdShardRecord.is_detaching": COLD_CLAIMS,
     }
 )
 # This table lists the additions that need no feature level, each with the reason.
@@ -217,6 +225,10 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReportResponse.cold_problem": "it only raises an alarm",
         "mailraft.internal.v1.ReportResponse.cold_stalled_shards": "it only raises an alarm",
         "mailraft.internal.v1.ReportResponse.cold_stall_cause": "it only raises an alarm",
+        "mailraft.internal.v1.ReportResponse.cold_shared_shards": "it only raises an alarm",
+        "mailraft.internal.v1.ColdShardStatus.detaching": "older nodes cannot be detached",
+        "mailraft.internal.v1.PackService.DetachPacks": "its handler checks the feature level",
+        "mailraft.internal.v1.PackService.ClaimPacks": "its handler checks the feature level",
         "mailraft.internal.v1.ColdStorageService.ReadProbe": "an older node counts as not ready",
         "mailraft.internal.v1.RecoveryService.Survey": "operator tools work without it",
         "mailraft.internal.v1.RecoveryService.Force": "operator tools work without it",

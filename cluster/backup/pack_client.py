@@ -93,5 +93,20 @@ class PackClient:
         )
         return response.packs
 
+    async def detach(self, group: int, *, dry_run: bool) -> None:
+        """Make a shard recall its bodies, and then forget its packs without deleting them."""
+        request = pb.DetachPacksRequest(group=group, validate_only=dry_run)
+        await self._nodes.call_with_retries(
+            group, lambda node: self._get_stub(node).DetachPacks(request, timeout=WRITE_S_MAX)
+        )
+
+    async def claim(self, group: int, *, dry_run: bool) -> int:
+        """Remove the claims of other clusters on a shard's packs, and return their number."""
+        request = pb.ClaimPacksRequest(group=group, validate_only=dry_run)
+        response: pb.ClaimPacksResponse = await self._nodes.call_with_retries(
+            group, lambda node: self._get_stub(node).ClaimPacks(request, timeout=WRITE_S_MAX)
+        )
+        return response.other_claims
+
     def _get_stub(self, node: int) -> PackServiceAsyncStub:
         return PackServiceStub(self._nodes.get_channel(node))

@@ -281,7 +281,13 @@ def _iter_witness_alarms(
 
 
 def _iter_cold_alarms(report: control_pb2.ReportResponse) -> Iterator[tuple[str, str, list[int]]]:
-    """Yield an alarm if a node cannot read cold storage, or else if its work on it has stalled."""
+    """Yield the alarms about a node's use of cold storage."""
+    if shards := list(report.cold_shared_shards):
+        text = (
+            f"shares the packs of {_format_shards(shards)} in cold storage with another cluster "
+            "that has the same ID, so neither deletes any: see `mailraft cold status`"
+        )
+        yield "cold-shared", text, shards
     if report.cold_problem:
         yield "cold-unavailable", f"cannot read cold storage: {report.cold_problem}", []
     elif shards := list(report.cold_stalled_shards):

@@ -50,6 +50,7 @@ class ColdStatus:
     packs_by_key: Mapping[str, int]
     # A leader that has not received the setting cold_recall yet may still move bodies.
     all_leaders_recall: bool
+    is_detaching: bool = False
 
     @property
     def is_complete(self) -> bool:
@@ -113,6 +114,7 @@ class ColdStorageAdmin(NodePool):
             shards=[self._describe_shard(each.id, newest.get(each.id)) for each in self.map.shards],
             packs_by_key=dict(sorted(packs_by_key.items())),
             all_leaders_recall=all(responses[node].recalling for node, _ in newest.values()),
+            is_detaching=any(each.detaching for _, each in newest.values()),
         )
 
     async def check(self, *, ignore_lost_packs: bool = False) -> dict[str, str]:

@@ -165,6 +165,13 @@ groups:
         annotations:
           summary: "the work on cold storage has stalled in {{ $value }} shards that {{ $labels.instance }} leads"
 
+      - alert: MailraftColdStorageShared
+        expr: mailraft_cold_shared_shards > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "another cluster with the same ID uses the packs of {{ $value }} shards that {{ $labels.instance }} leads"
+
       - alert: MailraftColdPackDamaged
         expr: |
           sum by (instance) (increase(mailraft_cold_reads_total{outcome=~"missing|damaged"}[1h])) > 0

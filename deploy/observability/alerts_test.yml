@@ -44,6 +44,8 @@ tests:
       - {series: 'mailraft_cold_access_failed{instance="n2"}', values: "1 0x13"}
       - {series: 'mailraft_cold_stalled_shards{instance="n1"}', values: "3x14"}
       - {series: 'mailraft_cold_stalled_shards{instance="n2"}', values: "0x6 3x7"}
+      - {series: 'mailraft_cold_shared_shards{instance="n1"}', values: "2x14"}
+      - {series: 'mailraft_cold_shared_shards{instance="n2"}', values: "0x14"}
       - {series: 'mailraft_cold_reads_total{instance="n1", outcome="unavailable"}', values: "0+1x14"}
       - {series: 'mailraft_cold_reads_total{instance="n2", outcome="missing"}', values: "0x6 1x7"}
       - {series: 'mailraft_cold_pack_events_total{instance="n3", event="damaged"}', values: "0x6 1x7"}
@@ -53,6 +55,11 @@ tests:
         exp_alerts:
           - exp_labels: {instance: n1, severity: critical}
             exp_annotations: {summary: "n1 cannot read from cold storage"}
+      - eval_time: 10m
+        alertname: MailraftColdStorageShared
+        exp_alerts:
+          - exp_labels: {instance: n1, severity: warning}
+            exp_annotations: {summary: "another cluster with the same ID uses the packs of 2 shards that n1 leads"}
       - eval_time: 65m
         alertname: MailraftColdStorageStalled
         exp_alerts:

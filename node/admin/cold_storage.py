@@ -19,6 +19,7 @@ from mailraft.internal.v1 import cold_storage_service_pb2 as pb
 from mailraft.node.cold.access import ColdAccess, OpenBucket
 from mailraft.node.cold.continuity import accept_bucket
 from mailraft.node.cold.monitor import AccessMonitor
+from mailraft.node.cold.problems import SHARED_PROBLEM
 from mailraft.node.cold.readiness import Readiness, get_probe_name, read_probe
 from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.engine.errors import EngineError
@@ -41,6 +42,8 @@ class ColdState:
     replicas: Callable[[], Iterable[Replica]]
     # This returns why the background work of a shard has paused or failed, or "".
     get_problem: Callable[[Replica], str]
+    # This returns whether another cluster has claimed the packs of a shard.
+    is_shared: Callable[[Replica], bool]
 
     def list_shards(self) -> Iterator[tuple[Replica, cold_pb2.ColdShardRecord | None]]:
         """Yield each readable full replica with its record, if it has ever used cold storage."""
@@ -51,8 +54,14 @@ class ColdState:
 
     def list_problems(self) -> dict[GroupId, str]:
         """Return the problems of the shards that this node leads."""
-        led = (each for each in self.replicas() if each.leadership.leading and not each.stopped)
-        return {each.group: problem for each in led if (problem := self.get_problem(each))}
+        return {e.group: problem for e in self._list_led() if (problem := self.get_problem(e))}
+
+    def list_shared(self) -> list[GroupId]:
+        """Return the shards that this node leads and whose packs another cluster has claimed."""
+        return sorted(each.group for each in self._list_led() if self.is_shared(each))
+
+    def _list_led(self) -> list[Replica]:
+        return [each for each in self.replicas() if each.leadership.leading and not each.stopped]
 
 
 class ColdStorageService(cold_storage_service_pb2_grpc.ColdStorageServiceServicer):
@@ -89,6 +98,7 @@ class ColdStorageService(cold_storage_service_pb2_grpc.ColdStorageServiceService
             recalling=self._is_recalling(),
         )
         problems = self._state.list_problems()
+        shared = self._state.list_shared()
         for replica, stored in list(self._state.list_shards()):
             record = stored or cold_pb2.ColdShardRecord()
             status = response.shards.add(
@@ -100,7 +110,11 @@ class ColdStorageService(cold_storage_service_pb2_grpc.ColdStorageServiceService
                 packs=record.packs,
                 bucket_bytes=record.pack_bytes,
                 problem=problems.get(replica.group, ""),
+                detaching=record.is_detaching,
             )
+            # The conflict is expected during a detach, and must not hide why that has stalled.
+            if replica.group in shared and not record.is_detaching:
+                status.problem = SHARED_PROBLEM
             if request.detailed and status.leading and record.packs:
                 for key_id, count in (await _count_packs_by_key(replica)).items():
                     status.keys.add(key_id=key_id, packs=count)
@@ -195,6 +209,11 @@ class ColdStateCollector(Collector):
             "Shards that this node leads and in which moving, repacking, recall or deletion has "
             "paused or failed.",
             len(self._state.list_problems()),
+        )
+        yield GaugeMetricFamily(
+            "mailraft_cold_shared_shards",
+            "Shards that this node leads and whose packs another cluster with the same ID uses.",
+            len(self._state.list_shared()),
         )
 
 

@@ -85,6 +85,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             auto_rebalance=self._auto_rebalance,
             cold_problem=self._cold.monitor.problem,
             cold_stalled_shards=sorted(stalled),
+            cold_shared_shards=self._cold.list_shared(),
             cold_stall_cause=stalled[min(stalled)] if stalled else "",
             address=next(p.address for p in self._view.peers() if p.node == self._view.node),
         )

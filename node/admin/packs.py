@@ -9,9 +9,10 @@ from typing import Any
 
 import grpc
 
+from mailraft.internal.v1 import cold_pb2, pack_service_pb2_grpc, record_pb2
 from mailraft.internal.v1 import pack_service_pb2 as pb
-from mailraft.internal.v1 import pack_service_pb2_grpc, record_pb2
 from mailraft.node.cold import objects
+from mailraft.node.cold.claims import ClaimKeeper
 from mailraft.node.cold.pack import PackBody
 from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdContext, LeaderSession
 from mailraft.node.cold.shard import ColdShard
@@ -43,10 +44,11 @@ class PackService(pack_service_pb2_grpc.PackServiceServicer):
         replicas: Mapping[GroupId, Replica],
         scrub: PackScrub,
         get_shard: Callable[[Replica], ColdShard],
+        claims: ClaimKeeper,
         feature_level: Callable[[], int],
     ) -> None:
         self._cold, self._replicas, self._scrub = cold, replicas, scrub
-        self._get_shard, self._feature_level = get_shard, feature_level
+        self._get_shard, self._claims, self._feature_level = get_shard, claims, feature_level
         # A check or a repair holds a pack in memory, so a node runs one at a time.
         self._is_busy = False
 
@@ -105,6 +107,23 @@ class PackService(pack_service_pb2_grpc.PackServiceServicer):
             else:
                 count = await pack_repair.drop_unknown_packs(session)
             return pb.DropUnknownPacksResponse(packs=count)
+
+    async def DetachPacks(  # noqa: N802  # the name of the RPC
+        self, request: pb.DetachPacksRequest, context: Context
+    ) -> pb.DetachPacksResponse:
+        async with self._lead(request.group, context) as session:
+            feature_levels.require(feature_levels.COLD_CLAIMS, self._feature_level())
+            if not request.validate_only:
+                await session.propose(cold_pb2.ColdCommand(begin_detach=cold_pb2.BeginDetach()))
+            return pb.DetachPacksResponse()
+
+    async def ClaimPacks(  # noqa: N802  # the name of the RPC
+        self, request: pb.ClaimPacksRequest, context: Context
+    ) -> pb.ClaimPacksResponse:
+        async with self._lead(request.group, context) as session:
+            feature_levels.require(feature_levels.COLD_CLAIMS, self._feature_level())
+            count = await self._claims.take_over(session, dry_run=request.validate_only)
+            return pb.ClaimPacksResponse(other_claims=count)
 
     @asynccontextmanager
     async def _lead(self, group: GroupId, context: Context) -> AsyncIterator[LeaderSession]:

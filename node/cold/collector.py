@@ -66,6 +66,8 @@ class PackCollector:
             await self._fence_other_histories(session, shard)
         if not shard.dead_packs:
             self.problem = ""
+        elif not await session.context.guard.expects_exclusive_use(session):
+            return False  # The pass begins as soon as it can delete the dead packs.
         settings, now_ms = session.settings, session.context.stamp_ms()
         interval_ms = min(PASS_INTERVAL_MS, settings.grace_ms // 4, settings.repack_after_ms // 4)
         if self._cursor or (shard.packs and _is_due(self._pass_ms, interval_ms, now_ms)):
@@ -121,6 +123,7 @@ class PackCollector:
             raise
         forget = cold_pb2.ForgetPacks(packs=[pack_id for pack_id, _ in expired])
         await session.propose(cold_pb2.ColdCommand(forget_packs=forget))
+        await session.context.guard.withdraw(session)
 
 
 async def _seal_interrupted(session: LeaderSession, page: _Page, now_ms: int) -> None:

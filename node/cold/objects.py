@@ -53,7 +53,7 @@ async def find_unknown_packs(session: LeaderSession) -> list[str]:
 
 
 async def delete(session: LeaderSession, object_names: Sequence[str], event: str) -> None:
-    """Delete packs, unless another history has fenced this one. Raises BucketError.
+    """Delete packs, unless another history or cluster may need them. Raises BucketError.
 
     The caller has chosen the packs by the applied state. `event` is the label under which they are
     counted.
@@ -64,6 +64,7 @@ async def delete(session: LeaderSession, object_names: Sequence[str], event: str
     await _wait_for_all_replicas(session)
     bucket = (await session.open_bucket()).bucket
     await context.run_in_thread(fence.check, bucket, shard)
+    await context.guard.confirm_exclusive_use(session)
     await context.run_in_thread(bucket.delete, object_names)
     context.metrics.packs.labels(event).inc(len(object_names))
     log.info("shard %d: %s %d packs in cold storage", session.group, event, len(object_names))

@@ -75,7 +75,8 @@ class Reclaimer:
         """Collect garbage if bodies may have left the store, and return whether more may remain."""
         store, current = self._runtime.store, {}
         for replica in self._list_running():
-            if (shard := rows.read_shard(replica.view)) is not None and shard.directory:
+            shard = rows.read_shard(replica.view)
+            if shard is not None and (shard.directory or shard.release_index):
                 base_index = min(shard.release_index, store.log_range(replica.group)[0])
                 current[replica.group] = base_index, shard.body_bytes
         if current == self._collected:

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from mailraft.internal.v1 import cold_pb2, command_pb2
 from mailraft.node.cold.access import OpenBucket
@@ -26,6 +26,16 @@ Summarizer = Callable[[Sequence[int], Callable[[int], bytes]], bytes]
 
 class ColdStepError(BucketError):
     """A step of cold storage cannot continue now. The message names the cause."""
+
+
+class DeletionGuard(Protocol):
+    """Prevents deletions while another cluster uses the same packs. ClaimKeeper implements it."""
+
+    async def expects_exclusive_use(self, session: LeaderSession) -> bool: ...
+
+    async def confirm_exclusive_use(self, session: LeaderSession) -> None: ...
+
+    async def withdraw(self, session: LeaderSession) -> None: ...
 
 
 async def _skip_pause(_size_bytes: int, _bodies: int) -> None:
@@ -49,6 +59,7 @@ class ColdContext:
     find_space_problem: Callable[[GroupId, int], Awaitable[str]]
     report_damage: Callable[[GroupId, str], None]
     metrics: ColdMetrics
+    guard: DeletionGuard
     run_in_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread
     # This is awaited after each piece of work, with its size in bytes and in bodies.
     pace: Callable[[int, int], Awaitable[None]] = _skip_pause

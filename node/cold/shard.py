@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from mailraft.node.cold import recall
+from mailraft.node.cold import detach, recall
 from mailraft.node.cold.collector import PackCollector
 from mailraft.node.cold.mover import Mover
 from mailraft.node.cold.pack_reader import PackReader
@@ -83,6 +83,9 @@ class ColdShard:
     def _list_work(
         self, session: LeaderSession
     ) -> list[tuple[str, Callable[[LeaderSession], Awaitable[bool]]]]:
+        shard = rows.read_shard(session.view)
+        if shard is not None and shard.is_detaching:
+            return [("recall", self._recall.step), ("delete", detach.forget_packs)]
         if session.settings.recall:
             transfer = "recall", self._recall.step
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from mailraft.node.cold.access import ColdAccess
+from mailraft.node.cold.claims import ClaimKeeper
 from mailraft.node.cold.continuity import ContinuityCheck
 from mailraft.node.cold.disk_check import DiskCheck
 from mailraft.node.cold.readiness import Readiness, connect_to_peers
@@ -51,7 +52,10 @@ class ColdTasks:
     ) -> None:
         self._runtime, self._disks = runtime, DiskCheck(view, channels, reserve)
         # A check that an operator requests should not wait for an upload.
-        self._threads = worker, prober = WorkerThread("cold storage"), WorkerThread("cold probe")
+        worker, prober = WorkerThread("cold storage"), WorkerThread("cold probe")
+        claimer = WorkerThread("cold claims")
+        self._threads = worker, prober, claimer
+        self.claims = ClaimKeeper(lambda: view.feature_level, claimer.run)
         self.readiness = Readiness(view, connect_to_peers(view, channels), now_s, prober.run)
         self._continuity = ContinuityCheck(view.cluster_id, replicas, prober.run)
         throttle = Throttle(runtime.timer.lag.recent_lag_ms)
@@ -67,6 +71,7 @@ class ColdTasks:
             find_space_problem=self._find_space_problem,
             report_damage=report_damage,
             metrics=metrics,
+            guard=self.claims,
             run_in_thread=worker.run,
             pace=lambda size_bytes, bodies: throttle.pace(size_bytes, bodies, BODIES_PER_S),
         )

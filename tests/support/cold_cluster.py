@@ -31,7 +31,7 @@ from mailraft.node.common.interfaces import WITNESS_BIT
 from mailraft.node.engine import keys
 from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.engine.store import Store
-from mailraft.node.mailstore.cold import rows
+from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.housekeeper import Housekeeper
@@ -123,6 +123,7 @@ class ColdCluster:
         node = ManualNode(options=options, maps=ClusterMaps(self.map, number))
         # A leader would take a jump of the clock for skew until its peers have reported it too.
         node._clocks.wall_ms = lambda: NodeServer.wall_ms(node)
+        node.cold.claims.response_wait_s = 0.0
         await node.start()
         self.running[number] = node
 
@@ -167,6 +168,10 @@ class ColdCluster:
     def list_local_bodies(self, number: int = 0) -> dict[tuple[int, int], bytes]:
         """Return the stored bodies of a node, by default those of the leader."""
         return {keys.body_position(key): body for key, body in self.store(number).bodies(SHARD)}
+
+    def list_pack_objects(self) -> list[str]:
+        """Return the names of the packs in the bucket, without the markers."""
+        return [name for name in self.objects if names.parse_pack_name(name)]
 
     def list_packs(self) -> list[cold_pb2.PackRecord]:
         return [record for _, record in rows.scan_packs(self.replica.view)]

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from mailraft.cluster.cli.backup.packs import list_groups, open_pack_client
 from mailraft.cluster.cli.describe import format_duration, format_size
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.quantities import parse_duration_argument
@@ -16,14 +17,17 @@ from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_com
 from mailraft.cluster.errors import ColdNotReadyError, ExitCode, SettingsError
 from mailraft.cluster.ops.cold_storage import ColdStatus, ColdStorageAdmin
 from mailraft.common.progress import show_steps
+from mailraft.node.cold.problems import SHARED_PROBLEM
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.v1 import admin_pb2
+from mailraft.wire import feature_levels
 
 POLL_INTERVAL_S = 1.0
 _RUNBOOK = "docs/runbooks/cold-storage-unavailable.md"
+_SHARED_RUNBOOK = "docs/runbooks/cold-storage-shared.md"
 
 app = typer.Typer(
-    help="Keep old mail in a bucket: check, enable, status, pause, recall.",
+    help="Keep old mail in a bucket: check, enable, status, pause, recall, detach, claim.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -149,6 +153,63 @@ async def recall(
 
 @app.command()
 @admin_command
+async def detach(
+    session: CommandSession,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Start even if a node is down or its disk is too small."),
+    ] = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Make a copy of a cluster independent of the original's packs.
+
+    Run this command on the copy. It brings all cold bodies back to the nodes, and then forgets the
+    packs without deleting them. The work runs in the cluster and continues after Ctrl-C.
+
+    Example: mailraft cold detach
+    """
+    await _require_claims(session)
+    async with await _create_admin(session) as admin:
+        before = await admin.fetch_status()
+    if not force:
+        _check_recall_space(before)
+    # The shards stop deleting before the recall makes their packs unused.
+    async with open_pack_client(session) as (client, cluster_map):
+        for group in list_groups(cluster_map):
+            await client.detach(group, dry_run=dry_run)
+        await _change_settings(session, after_ms=0, recall=True, dry_run=dry_run)
+    bodies, size_bytes = before.totals["cold_bodies"], before.totals["cold_bytes"]
+    if not dry_run:
+        await _wait_for_detach(session, bodies)
+    session.print_result(
+        f"detached bodies={bodies} size={format_size(size_bytes)}",
+        {"state": "detached", "cold_bodies": bodies, "cold_bytes": size_bytes, "dry_run": dry_run},
+        dry=dry_run,
+    )
+
+
+@app.command()
+@admin_command
+async def claim(session: CommandSession, dry_run: DryRunOption = False) -> None:
+    """Resume the deletion of packs after a copy was destroyed.
+
+    The command removes the claims that other clusters with the same ID have left in the bucket. A
+    copy that is still running renews its claims, and nothing is deleted. A copy that is only
+    stopped may lose its cold mail.
+
+    Example: mailraft cold claim
+    """
+    await _require_claims(session)
+    async with open_pack_client(session) as (client, cluster_map):
+        groups = list_groups(cluster_map)
+        shards = [group for group in groups if await client.claim(group, dry_run=dry_run)]
+    session.print_result(
+        f"claimed shards={len(shards)}", {"shards": shards, "dry_run": dry_run}, dry=dry_run
+    )
+
+
+@app.command()
+@admin_command
 async def status(session: CommandSession) -> None:
     """Show how much mail is in the bucket, and what holds up the work.
 
@@ -179,12 +240,19 @@ async def status(session: CommandSession) -> None:
     )
     _print_tables(session, current)
     if problems:
-        _print_note(session, "\n".join(["", *problems, f"See {_RUNBOOK}."]))
+        is_shared = any(each.problem == SHARED_PROBLEM for each in current.shards)
+        runbook = _SHARED_RUNBOOK if is_shared else _RUNBOOK
+        _print_note(session, "\n".join(["", *problems, f"See {runbook}."]))
         raise typer.Exit(ExitCode.FAILED if current.is_complete else ExitCode.UNAVAILABLE)
 
 
 async def _create_admin(session: CommandSession) -> ColdStorageAdmin:
     return ColdStorageAdmin(await session.operator.map(), session.connection.credentials)
+
+
+async def _require_claims(session: CommandSession) -> None:
+    enabled = (await session.operator.map()).feature_level or feature_levels.FIRST
+    feature_levels.require(feature_levels.COLD_CLAIMS, enabled)
 
 
 async def _change_settings(
@@ -207,6 +275,8 @@ def _require_ready(problems: Mapping[str, str]) -> None:
 
 
 def _get_state(settings: ColdSettings, current: ColdStatus) -> str:
+    if current.is_detaching:
+        return "recalling"
     if settings.after_ms:
         return "moving"
     # "off" permits the removal of the bucket, so it needs a report from every shard's leader.
@@ -245,6 +315,18 @@ async def _wait_for_recall(session: CommandSession, total: int) -> None:
                     f"another command has stopped the recall, and {remaining} bodies are cold",
                     "to resume it, run this command again",
                 )
+            display.update(max(0, total - remaining), total, problems[0] if problems else "")
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _wait_for_detach(session: CommandSession, total: int) -> None:
+    with show_steps("detaching") as display:
+        while True:
+            async with await _create_admin(session) as admin:
+                current = await admin.fetch_status()
+            if not current.is_detaching and all(each.leader for each in current.shards):
+                return
+            remaining, problems = current.totals["cold_bodies"], current.list_problems()
             display.update(max(0, total - remaining), total, problems[0] if problems else "")
             await asyncio.sleep(POLL_INTERVAL_S)
 

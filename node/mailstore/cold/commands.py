@@ -22,6 +22,9 @@ from mailraft.node.mailstore.errors import (
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
 
+# The marker of a deposed leader may reach the bucket late, and must still be recognized.
+RECENT_CLAIMS = 32
+
 
 def apply(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Run the action of a ColdCommand."""
@@ -50,6 +53,8 @@ def _register_pack(context: CommandContext, command: cold_pb2.RegisterPack) -> c
     if txn.get_many([keys.pack(command.pack), keys.abandoned_pack(command.pack)]) != [None, None]:
         raise _state_error(f"pack {command.pack.hex()} was registered before")
     shard = packs.edit_shard(txn)
+    if shard.is_detaching:
+        raise _state_error("the shard is being detached from the bucket")
     # The ID of the first pack supplies the randomness that a state machine cannot generate.
     shard.directory = shard.directory or f"{command.prefix}/{command.pack.hex()}"
     shard.history = shard.history or command.pack
@@ -195,6 +200,38 @@ def _save_progress(
     return cold_pb2.ColdOutcome()
 
 
+def _renew_claim(context: CommandContext, command: cold_pb2.RenewClaim) -> cold_pb2.ColdOutcome:
+    _check_id(command.claim)
+    _check_count(command.listed_claims)
+    current = context.txn.read(keys.COLD_SHARD, cold_pb2.ColdShardRecord)
+    if current is None or not current.directory or command.claim in current.claims:
+        return cold_pb2.ColdOutcome()
+    shard = packs.edit_shard(context.txn)
+    kept = {*command.listed_claims, *shard.claims[-RECENT_CLAIMS:]}
+    shard.claims[:] = [*(each for each in shard.claims if each in kept), command.claim]
+    shard.claim_history = shard.history
+    return cold_pb2.ColdOutcome(count=1)
+
+
+def _begin_detach(context: CommandContext, _: cold_pb2.BeginDetach) -> cold_pb2.ColdOutcome:
+    current = context.txn.read(keys.COLD_SHARD, cold_pb2.ColdShardRecord)
+    if current is None or not current.directory or current.is_detaching:
+        return cold_pb2.ColdOutcome()
+    packs.edit_shard(context.txn).is_detaching = True
+    return cold_pb2.ColdOutcome(count=1)
+
+
+def _finish_detach(context: CommandContext, _: cold_pb2.FinishDetach) -> cold_pb2.ColdOutcome:
+    current = context.txn.read(keys.COLD_SHARD, cold_pb2.ColdShardRecord)
+    if current is None or not current.is_detaching or current.packs:
+        return cold_pb2.ColdOutcome()
+    shard = packs.edit_shard(context.txn)
+    shard.directory, shard.history, shard.claim_history = "", b"", b""
+    shard.is_detaching = False
+    del shard.earlier_histories[:], shard.claims[:]
+    return cold_pb2.ColdOutcome(count=1)
+
+
 def _check_id(random_id: bytes) -> None:
     if len(random_id) != names.ID_BYTES:
         raise bad_field_error(f"the ID of a pack or history must be {names.ID_BYTES} bytes long")
@@ -227,4 +264,7 @@ _HANDLERS: dict[str, Callable[[CommandContext, Any], cold_pb2.ColdOutcome]] = {
     "forget_packs": _forget_packs,
     "recall_bodies": _recall_bodies,
     "save_progress": _save_progress,
+    "renew_claim": _renew_claim,
+    "begin_detach": _begin_detach,
+    "finish_detach": _finish_detach,
 }

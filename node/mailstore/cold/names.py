@@ -2,8 +2,9 @@
 
     CLUSTER/SHARD/ID/HISTORY/PACK    a pack
     CLUSTER/SHARD/ID/fences/HISTORY  the marker of a history that began with a forced recovery
+    CLUSTER/claims/ID/claim-CLAIM    the marker of a cluster that uses the packs below ID
 
-ID, HISTORY and PACK are random and written in hexadecimal.
+ID, HISTORY, PACK and CLAIM are random and written in hexadecimal.
 """
 
 from __future__ import annotations
@@ -46,3 +47,16 @@ def fence_directory(shard: cold_pb2.ColdShardRecord) -> str:
 def fence_name(shard: cold_pb2.ColdShardRecord, history: bytes) -> str:
     """Return the name of the marker with which a history stops deletions by other histories."""
     return f"{fence_directory(shard)}/{history.hex()}"
+
+
+def claims_root(shard: cold_pb2.ColdShardRecord) -> str:
+    """Return the directory of all shards' claims, so that one request lists them."""
+    return f"{shard.directory.partition('/')[0]}/claims"
+
+
+def claim_directory(shard: cold_pb2.ColdShardRecord) -> str:
+    return f"{claims_root(shard)}/{shard.directory.rpartition('/')[2]}"
+
+
+def claim_name(shard: cold_pb2.ColdShardRecord, claim: bytes) -> str:
+    return f"{claim_directory(shard)}/claim-{claim.hex()}"

@@ -17,6 +17,7 @@ from tests.sim.cold.faulty_bucket import FaultyBucket
 from mailraft.internal.v1 import cold_storage_service_pb2, command_pb2
 from mailraft.node.cold import pack_writer, recall
 from mailraft.node.cold.access import ColdAccess, ColdOptions, OpenBucket
+from mailraft.node.cold.claims import ClaimKeeper
 from mailraft.node.cold.reader import ColdReader
 from mailraft.node.cold.readiness import Readiness, get_probe_name, read_probe
 from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdContext
@@ -33,6 +34,7 @@ from mailraft.node.services.reading.local_summary import summarize_blob
 from mailraft.objects.encryption import EncryptionKey, KeyRing
 from mailraft.objects.s3 import Bucket
 from mailraft.v1 import blob_pb2, cluster_pb2, common_pb2
+from mailraft.wire import feature_levels
 
 GROUP: Final = 1
 HOUR_MS: Final = 3_600_000
@@ -111,6 +113,8 @@ class ColdNode(ABC):
             find_space_problem=self._find_space_problem,
             report_damage=self._report_damage,
             metrics=_METRICS,
+            # The simulations check the rules that must hold even without claims.
+            guard=ClaimKeeper(lambda: feature_levels.COLD_STORAGE),
             run_in_thread=self.run_in_thread,
             random_bytes=storage.ids.randbytes,
         )

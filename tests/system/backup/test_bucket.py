@@ -1,4 +1,4 @@
-"""Tests of encrypted backups in a SeaweedFS bucket. The nodes run in this process."""
+"""Tests of encrypted backups in the bucket of a real server. The nodes run in this process."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ from mailraft.cluster.cli.backup.backup import app
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.objects import s3 as object_storage
 from mailraft.wire.credentials import Insecure
-from seaweedfs import BUCKET, SeaweedFs, run_seaweedfs
+from s3_providers import S3Server, run_s3_server
+from seaweedfs import BUCKET
 from three_nodes import run_three_nodes
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(400)]
@@ -47,9 +48,9 @@ URL, ACCOUNT, SUBJECT = f"s3://{BUCKET}/mail/site-1", "alice-confidential", b"qu
 
 
 @pytest.fixture
-def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SeaweedFs]:
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     """Yield a running S3 server with an empty bucket."""
-    with run_seaweedfs(tmp_path / "weed", monkeypatch) as running:
+    with run_s3_server(tmp_path / "s3", monkeypatch) as running:
         yield running
 
 
@@ -79,7 +80,7 @@ async def run_command(*arguments: str | Path) -> Result:
 
 
 async def test_a_destroyed_cluster_is_restored_from_the_bucket(
-    server: SeaweedFs, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server: S3Server, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The bucket and the key suffice for a restore, and the bucket alone reveals no mail."""
     messages = [build_message(number) for number in range(3)]
@@ -152,7 +153,7 @@ async def test_every_command_accepts_a_bucket(key_file: Path, tmp_path: Path) ->
 
 
 async def test_the_bucket_is_killed_during_a_backup(
-    server: SeaweedFs, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    server: S3Server, key_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup outlasts a short outage. After a long one it fails, and leaves no partial backup."""
     store = open_backup_store(URL, key_file, create=True)

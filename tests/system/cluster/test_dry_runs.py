@@ -67,6 +67,8 @@ ARGUMENTS = {
     "check repair": "",
     "index rebuild": "",
     "cold enable": "--after 90d",
+    "cold claim": "",
+    "cold detach": "",
     "cold pause": "",
     "cold recall": "",
     "backup create": "--store new-store",

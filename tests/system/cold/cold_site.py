@@ -1,4 +1,4 @@
-"""A cluster with cold storage in SeaweedFS, together with the mail that a test expects in it."""
+"""A cluster with cold storage in a real S3 server, and the mail that a test expects in it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops import metrics
 from mailraft.objects.s3 import Bucket
 from mailraft.passwords import hashes as passwords
-from seaweedfs import BUCKET, SeaweedFs
+from s3_providers import S3Server
+from seaweedfs import BUCKET
 
 PREFIX = "cold"
 COLD_URL, BACKUP_URL = f"s3://{BUCKET}/{PREFIX}", f"s3://{BUCKET}/backup"
@@ -52,7 +53,7 @@ def build_message(number: int, size_bytes: int = 20_000) -> bytes:
 class ColdSite:
     """Delivers mail to a cluster, moves it to the bucket, and compares what is read back."""
 
-    def __init__(self, cluster: LocalCluster, server: SeaweedFs, backup_key: Path) -> None:
+    def __init__(self, cluster: LocalCluster, server: S3Server, backup_key: Path) -> None:
         self.cluster, self.server, self._backup_key = cluster, server, backup_key
         create_key_file(backup_key)
         # The content of each account's messages by ID, in the order of delivery.

@@ -1,4 +1,4 @@
-"""Clusters whose nodes keep cold bodies in SeaweedFS, and the summary of `make cold-storage`."""
+"""Clusters with cold bodies in a real S3 server, and the summary of `make cold-storage`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.system.faults.rows import ROWS, format_table
 from tests.system.witness.layout import wait_until_replicated
 
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
-from seaweedfs import SeaweedFs, run_seaweedfs
+from s3_providers import S3Server, run_s3_server
 
 WITH_WITNESS = LocalOptions(nodes=2, witnesses=1, shards=2)
 
@@ -27,15 +27,15 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture
-def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SeaweedFs]:
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
     """Yield a running S3 server, whose endpoint and credentials all child processes inherit."""
-    with run_seaweedfs(tmp_path / "weed", monkeypatch) as running:
+    with run_s3_server(tmp_path / "s3", monkeypatch) as running:
         yield running
 
 
 @pytest.fixture
 async def site(
-    server: SeaweedFs, tmp_path: Path, request: pytest.FixtureRequest
+    server: S3Server, tmp_path: Path, request: pytest.FixtureRequest
 ) -> AsyncIterator[ColdSite]:
     """Yield a cluster with empty accounts. A test may pass its LocalOptions as a parameter."""
     options = replace(getattr(request, "param", WITH_WITNESS), cold_url=COLD_URL)

@@ -6,14 +6,15 @@ import pytest
 
 from mailraft.objects.aws_config import load_aws_config
 from mailraft.objects.s3 import BucketUnavailableError, ObjectMissingError, S3Bucket
-from seaweedfs import BUCKET, run_seaweedfs
+from s3_providers import run_s3_server
+from seaweedfs import BUCKET
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(400)]
 
 
 def test_a_short_object_is_distinguished_from_an_outage(tmp_path, monkeypatch):
     """A range beyond the end is cut off, whereas a server that does not respond is an outage."""
-    with run_seaweedfs(tmp_path / "weed", monkeypatch) as server:
+    with run_s3_server(tmp_path / "s3", monkeypatch) as server:
         bucket = server.open("cold")
         bucket.put("pack", b"0123456789")
         bucket.put("empty", b"")

@@ -11,7 +11,7 @@ from tests.system.runbooks.conftest import start_site
 
 from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.local.cluster import LocalOptions
-from seaweedfs import run_seaweedfs
+from s3_providers import run_s3_server
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(400)]
 
@@ -21,7 +21,7 @@ async def test_runbook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     key_file = tmp_path / "mail.key"
     create_key_file(key_file)
     options = LocalOptions(nodes=3, shards=1, cold_url=COLD_URL, cold_key_file=key_file)
-    with run_seaweedfs(tmp_path / "weed", monkeypatch) as server:
+    with run_s3_server(tmp_path / "s3", monkeypatch) as server:
         async with start_site(tmp_path, options) as site:
             cold = ColdSite(site.cluster, server, tmp_path / "backup.key")
             await cold.create_accounts()

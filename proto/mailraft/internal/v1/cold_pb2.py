@@ -25,43 +25,49 @@ _sym_db = _symbol_database.Default()
 from mailraft.internal.v1 import record_pb2 as mailraft_dot_internal_dot_v1_dot_record__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fmailraft/internal/v1/cold.proto\x12\x14mailraft.internal.v1\x1a!mailraft/internal/v1/record.proto\"k\n\x0e\x43oldBodyRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04pack\x18\x02 \x01(\x0c\x12\x14\n\x0coffset_bytes\x18\x03 \x01(\x04\x12\x14\n\x0clength_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07summary\x18\x05 \x01(\x0c\"\x9a\x02\n\nPackRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12.\n\x05state\x18\x03 \x01(\x0e\x32\x1f.mailraft.internal.v1.PackState\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x19\n\x11\x65ncryption_header\x18\x05 \x01(\x0c\x12\x15\n\rcontent_bytes\x18\x06 \x01(\x04\x12\x13\n\x0blive_bodies\x18\x07 \x01(\x04\x12\x12\n\nlive_bytes\x18\x08 \x01(\x04\x12\x15\n\rregistered_ms\x18\t \x01(\x03\x12\x12\n\ngarbage_ms\x18\n \x01(\x03\x12\x0f\n\x07\x64\x65\x61\x64_ms\x18\x0b \x01(\x03\x12\x13\n\x0bkeep_object\x18\x0c \x01(\x08\"\xd1\x02\n\x0f\x43oldShardRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x11\n\tdirectory\x18\x02 \x01(\t\x12\x0f\n\x07history\x18\x03 \x01(\x0c\x12\x19\n\x11\x65\x61rlier_histories\x18\x04 \x03(\x0c\x12\x0e\n\x06\x62odies\x18\x05 \x01(\x04\x12\x12\n\nbody_bytes\x18\x06 \x01(\x04\x12\x15\n\rsummary_bytes\x18\x07 \x01(\x04\x12\r\n\x05packs\x18\x08 \x01(\x04\x12\x12\n\npack_bytes\x18\t \x01(\x04\x12\x12\n\ndead_packs\x18\n \x01(\x04\x12\x17\n\x0f\x64\x65\x61\x64_pack_bytes\x18\x0b \x01(\x04\x12\x34\n\x08progress\x18\x0c \x01(\x0b\x32\".mailraft.internal.v1.MoveProgress\x12\x17\n\x0f\x61\x62\x61ndoned_packs\x18\r \x01(\x04\x12\x15\n\rrelease_index\x18\x0e \x01(\x04\"\xad\x01\n\x0cMoveProgress\x12\x32\n\x06\x63ursor\x18\x01 \x01(\x0b\x32\".mailraft.internal.v1.BodyPosition\x12-\n\x05marks\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.TimeMark\x12\x13\n\x0bis_surveyed\x18\x03 \x01(\x08\x12\x13\n\x0bretry_index\x18\x04 \x01(\x04\x12\x10\n\x08retry_ms\x18\x05 \x01(\x03\"*\n\x08TimeMark\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\"\xb6\x03\n\x0b\x43oldCommand\x12;\n\rregister_pack\x18\x01 \x01(\x0b\x32\".mailraft.internal.v1.RegisterPackH\x00\x12\x37\n\x0bmove_bodies\x18\x02 \x01(\x0b\x32 .mailraft.internal.v1.MoveBodiesH\x00\x12\x35\n\nseal_packs\x18\x03 \x01(\x0b\x32\x1f.mailraft.internal.v1.SealPacksH\x00\x12\x39\n\x0c\x66orget_packs\x18\x04 \x01(\x0b\x32!.mailraft.internal.v1.ForgetPacksH\x00\x12;\n\rrecall_bodies\x18\x05 \x01(\x0b\x32\".mailraft.internal.v1.RecallBodiesH\x00\x12;\n\rsave_progress\x18\x06 \x01(\x0b\x32\".mailraft.internal.v1.MoveProgressH\x00\x12;\n\rbegin_history\x18\x07 \x01(\x0b\x32\".mailraft.internal.v1.BeginHistoryH\x00\x42\x08\n\x06\x61\x63tion\",\n\x0cRegisterPack\x12\x0c\n\x04pack\x18\x01 \x01(\x0c\x12\x0e\n\x06prefix\x18\x02 \x01(\t\"\x9f\x01\n\nMoveBodies\x12\x0c\n\x04pack\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x19\n\x11\x65ncryption_header\x18\x03 \x01(\x0c\x12\x15\n\rcontent_bytes\x18\x04 \x01(\x04\x12/\n\x06\x62odies\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.MovedBody\x12\x0c\n\x04seal\x18\x06 \x01(\x08\"}\n\tMovedBody\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07ordinal\x18\x02 \x01(\r\x12\x14\n\x0coffset_bytes\x18\x03 \x01(\x04\x12\x14\n\x0clength_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07summary\x18\x05 \x01(\x0c\x12\x13\n\x0bsource_pack\x18\x06 \x01(\x0c\"\x1a\n\tSealPacks\x12\r\n\x05packs\x18\x01 \x03(\x0c\"\x1c\n\x0b\x46orgetPacks\x12\r\n\x05packs\x18\x01 \x03(\x0c\"B\n\x0cRecallBodies\x12\x32\n\x06\x62odies\x18\x01 \x03(\x0b\x32\".mailraft.internal.v1.RecalledBody\"D\n\x0cRecalledBody\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07ordinal\x18\x02 \x01(\r\x12\x14\n\x0clength_bytes\x18\x03 \x01(\x04\"\x1f\n\x0c\x42\x65ginHistory\x12\x0f\n\x07history\x18\x01 \x01(\x0c\"*\n\x0b\x43oldOutcome\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t*h\n\tPackState\x12\x1a\n\x16PACK_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fPACK_STATE_OPEN\x10\x01\x12\x15\n\x11PACK_STATE_SEALED\x10\x02\x12\x13\n\x0fPACK_STATE_DEAD\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fmailraft/internal/v1/cold.proto\x12\x14mailraft.internal.v1\x1a!mailraft/internal/v1/record.proto\"k\n\x0e\x43oldBodyRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04pack\x18\x02 \x01(\x0c\x12\x14\n\x0coffset_bytes\x18\x03 \x01(\x04\x12\x14\n\x0clength_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07summary\x18\x05 \x01(\x0c\"\x9a\x02\n\nPackRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12.\n\x05state\x18\x03 \x01(\x0e\x32\x1f.mailraft.internal.v1.PackState\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x19\n\x11\x65ncryption_header\x18\x05 \x01(\x0c\x12\x15\n\rcontent_bytes\x18\x06 \x01(\x04\x12\x13\n\x0blive_bodies\x18\x07 \x01(\x04\x12\x12\n\nlive_bytes\x18\x08 \x01(\x04\x12\x15\n\rregistered_ms\x18\t \x01(\x03\x12\x12\n\ngarbage_ms\x18\n \x01(\x03\x12\x0f\n\x07\x64\x65\x61\x64_ms\x18\x0b \x01(\x03\x12\x13\n\x0bkeep_object\x18\x0c \x01(\x08\"\x8e\x03\n\x0f\x43oldShardRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x11\n\tdirectory\x18\x02 \x01(\t\x12\x0f\n\x07history\x18\x03 \x01(\x0c\x12\x19\n\x11\x65\x61rlier_histories\x18\x04 \x03(\x0c\x12\x0e\n\x06\x62odies\x18\x05 \x01(\x04\x12\x12\n\nbody_bytes\x18\x06 \x01(\x04\x12\x15\n\rsummary_bytes\x18\x07 \x01(\x04\x12\r\n\x05packs\x18\x08 \x01(\x04\x12\x12\n\npack_bytes\x18\t \x01(\x04\x12\x12\n\ndead_packs\x18\n \x01(\x04\x12\x17\n\x0f\x64\x65\x61\x64_pack_bytes\x18\x0b \x01(\x04\x12\x34\n\x08progress\x18\x0c \x01(\x0b\x32\".mailraft.internal.v1.MoveProgress\x12\x17\n\x0f\x61\x62\x61ndoned_packs\x18\r \x01(\x04\x12\x15\n\rrelease_index\x18\x0e \x01(\x04\x12\x0e\n\x06\x63laims\x18\x0f \x03(\x0c\x12\x15\n\rclaim_history\x18\x10 \x01(\x0c\x12\x14\n\x0cis_detaching\x18\x11 \x01(\x08\"\xad\x01\n\x0cMoveProgress\x12\x32\n\x06\x63ursor\x18\x01 \x01(\x0b\x32\".mailraft.internal.v1.BodyPosition\x12-\n\x05marks\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.TimeMark\x12\x13\n\x0bis_surveyed\x18\x03 \x01(\x08\x12\x13\n\x0bretry_index\x18\x04 \x01(\x04\x12\x10\n\x08retry_ms\x18\x05 \x01(\x03\"*\n\x08TimeMark\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07time_ms\x18\x02 \x01(\x03\"\xe7\x04\n\x0b\x43oldCommand\x12;\n\rregister_pack\x18\x01 \x01(\x0b\x32\".mailraft.internal.v1.RegisterPackH\x00\x12\x37\n\x0bmove_bodies\x18\x02 \x01(\x0b\x32 .mailraft.internal.v1.MoveBodiesH\x00\x12\x35\n\nseal_packs\x18\x03 \x01(\x0b\x32\x1f.mailraft.internal.v1.SealPacksH\x00\x12\x39\n\x0c\x66orget_packs\x18\x04 \x01(\x0b\x32!.mailraft.internal.v1.ForgetPacksH\x00\x12;\n\rrecall_bodies\x18\x05 \x01(\x0b\x32\".mailraft.internal.v1.RecallBodiesH\x00\x12;\n\rsave_progress\x18\x06 \x01(\x0b\x32\".mailraft.internal.v1.MoveProgressH\x00\x12;\n\rbegin_history\x18\x07 \x01(\x0b\x32\".mailraft.internal.v1.BeginHistoryH\x00\x12\x37\n\x0brenew_claim\x18\x08 \x01(\x0b\x32 .mailraft.internal.v1.RenewClaimH\x00\x12\x39\n\x0c\x62\x65gin_detach\x18\t \x01(\x0b\x32!.mailraft.internal.v1.BeginDetachH\x00\x12;\n\rfinish_detach\x18\n \x01(\x0b\x32\".mailraft.internal.v1.FinishDetachH\x00\x42\x08\n\x06\x61\x63tion\",\n\x0cRegisterPack\x12\x0c\n\x04pack\x18\x01 \x01(\x0c\x12\x0e\n\x06prefix\x18\x02 \x01(\t\"\x9f\x01\n\nMoveBodies\x12\x0c\n\x04pack\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x19\n\x11\x65ncryption_header\x18\x03 \x01(\x0c\x12\x15\n\rcontent_bytes\x18\x04 \x01(\x04\x12/\n\x06\x62odies\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.MovedBody\x12\x0c\n\x04seal\x18\x06 \x01(\x08\"}\n\tMovedBody\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07ordinal\x18\x02 \x01(\r\x12\x14\n\x0coffset_bytes\x18\x03 \x01(\x04\x12\x14\n\x0clength_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07summary\x18\x05 \x01(\x0c\x12\x13\n\x0bsource_pack\x18\x06 \x01(\x0c\"\x1a\n\tSealPacks\x12\r\n\x05packs\x18\x01 \x03(\x0c\"\x1c\n\x0b\x46orgetPacks\x12\r\n\x05packs\x18\x01 \x03(\x0c\"B\n\x0cRecallBodies\x12\x32\n\x06\x62odies\x18\x01 \x03(\x0b\x32\".mailraft.internal.v1.RecalledBody\"D\n\x0cRecalledBody\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0f\n\x07ordinal\x18\x02 \x01(\r\x12\x14\n\x0clength_bytes\x18\x03 \x01(\x04\"\x1f\n\x0c\x42\x65ginHistory\x12\x0f\n\x07history\x18\x01 \x01(\x0c\"2\n\nRenewClaim\x12\r\n\x05\x63laim\x18\x01 \x01(\x0c\x12\x15\n\rlisted_claims\x18\x02 \x03(\x0c\"\r\n\x0b\x42\x65ginDetach\"\x0e\n\x0c\x46inishDetach\"*\n\x0b\x43oldOutcome\x12\r\n\x05\x63ount\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t*h\n\tPackState\x12\x1a\n\x16PACK_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fPACK_STATE_OPEN\x10\x01\x12\x15\n\x11PACK_STATE_SEALED\x10\x02\x12\x13\n\x0fPACK_STATE_DEAD\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.internal.v1.cold_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_PACKSTATE']._serialized_start=2095
-  _globals['_PACKSTATE']._serialized_end=2199
+  _globals['_PACKSTATE']._serialized_start=2416
+  _globals['_PACKSTATE']._serialized_end=2520
   _globals['_COLDBODYRECORD']._serialized_start=92
   _globals['_COLDBODYRECORD']._serialized_end=199
   _globals['_PACKRECORD']._serialized_start=202
   _globals['_PACKRECORD']._serialized_end=484
   _globals['_COLDSHARDRECORD']._serialized_start=487
-  _globals['_COLDSHARDRECORD']._serialized_end=824
-  _globals['_MOVEPROGRESS']._serialized_start=827
-  _globals['_MOVEPROGRESS']._serialized_end=1000
-  _globals['_TIMEMARK']._serialized_start=1002
-  _globals['_TIMEMARK']._serialized_end=1044
-  _globals['_COLDCOMMAND']._serialized_start=1047
-  _globals['_COLDCOMMAND']._serialized_end=1485
-  _globals['_REGISTERPACK']._serialized_start=1487
-  _globals['_REGISTERPACK']._serialized_end=1531
-  _globals['_MOVEBODIES']._serialized_start=1534
-  _globals['_MOVEBODIES']._serialized_end=1693
-  _globals['_MOVEDBODY']._serialized_start=1695
-  _globals['_MOVEDBODY']._serialized_end=1820
-  _globals['_SEALPACKS']._serialized_start=1822
-  _globals['_SEALPACKS']._serialized_end=1848
-  _globals['_FORGETPACKS']._serialized_start=1850
-  _globals['_FORGETPACKS']._serialized_end=1878
-  _globals['_RECALLBODIES']._serialized_start=1880
-  _globals['_RECALLBODIES']._serialized_end=1946
-  _globals['_RECALLEDBODY']._serialized_start=1948
-  _globals['_RECALLEDBODY']._serialized_end=2016
-  _globals['_BEGINHISTORY']._serialized_start=2018
-  _globals['_BEGINHISTORY']._serialized_end=2049
-  _globals['_COLDOUTCOME']._serialized_start=2051
-  _globals['_COLDOUTCOME']._serialized_end=2093
+  _globals['_COLDSHARDRECORD']._serialized_end=885
+  _globals['_MOVEPROGRESS']._serialized_start=888
+  _globals['_MOVEPROGRESS']._serialized_end=1061
+  _globals['_TIMEMARK']._serialized_start=1063
+  _globals['_TIMEMARK']._serialized_end=1105
+  _globals['_COLDCOMMAND']._serialized_start=1108
+  _globals['_COLDCOMMAND']._serialized_end=1723
+  _globals['_REGISTERPACK']._serialized_start=1725
+  _globals['_REGISTERPACK']._serialized_end=1769
+  _globals['_MOVEBODIES']._serialized_start=1772
+  _globals['_MOVEBODIES']._serialized_end=1931
+  _globals['_MOVEDBODY']._serialized_start=1933
+  _globals['_MOVEDBODY']._serialized_end=2058
+  _globals['_SEALPACKS']._serialized_start=2060
+  _globals['_SEALPACKS']._serialized_end=2086
+  _globals['_FORGETPACKS']._serialized_start=2088
+  _globals['_FORGETPACKS']._serialized_end=2116
+  _globals['_RECALLBODIES']._serialized_start=2118
+  _globals['_RECALLBODIES']._serialized_end=2184
+  _globals['_RECALLEDBODY']._serialized_start=2186
+  _globals['_RECALLEDBODY']._serialized_end=2254
+  _globals['_BEGINHISTORY']._serialized_start=2256
+  _globals['_BEGINHISTORY']._serialized_end=2287
+  _globals['_RENEWCLAIM']._serialized_start=2289
+  _globals['_RENEWCLAIM']._serialized_end=2339
+  _globals['_BEGINDETACH']._serialized_start=2341
+  _globals['_BEGINDETACH']._serialized_end=2354
+  _globals['_FINISHDETACH']._serialized_start=2356
+  _globals['_FINISHDETACH']._serialized_end=2370
+  _globals['_COLDOUTCOME']._serialized_start=2372
+  _globals['_COLDOUTCOME']._serialized_end=2414
 # @@protoc_insertion_point(module_scope)

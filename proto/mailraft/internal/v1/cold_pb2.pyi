@@ -167,6 +167,9 @@ class ColdShardRecord(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     ABANDONED_PACKS_FIELD_NUMBER: _builtins.int
     RELEASE_INDEX_FIELD_NUMBER: _builtins.int
+    CLAIMS_FIELD_NUMBER: _builtins.int
+    CLAIM_HISTORY_FIELD_NUMBER: _builtins.int
+    IS_DETACHING_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     directory: _builtins.str
     """The directory of all objects of the shard. It ends with a random ID, so that it differs from
@@ -189,12 +192,20 @@ class ColdShardRecord(_message.Message):
     """The last log entry that holds a body that was moved, or the second copy of a recalled one.
     Replicas compact their logs through it, which frees those bodies.
     """
+    claim_history: _builtins.bytes
+    """The value of `history` at the latest claim."""
+    is_detaching: _builtins.bool
+    """True while the shard recalls its bodies in order to leave the directory to another cluster."""
     @_builtins.property
     def earlier_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The IDs that forced recoveries have cleared, oldest first."""
 
     @_builtins.property
     def progress(self) -> Global___MoveProgress: ...
+    @_builtins.property
+    def claims(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The IDs of the shard's recent claims, and of older ones whose markers may exist, oldest first."""
+
     def __init__(
         self,
         *,
@@ -212,10 +223,13 @@ class ColdShardRecord(_message.Message):
         progress: Global___MoveProgress | None = ...,
         abandoned_packs: _builtins.int = ...,
         release_index: _builtins.int = ...,
+        claims: _abc.Iterable[_builtins.bytes] | None = ...,
+        claim_history: _builtins.bytes = ...,
+        is_detaching: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_packs", b"abandoned_packs", "bodies", b"bodies", "body_bytes", b"body_bytes", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "earlier_histories", b"earlier_histories", "format", b"format", "history", b"history", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "release_index", b"release_index", "summary_bytes", b"summary_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_packs", b"abandoned_packs", "bodies", b"bodies", "body_bytes", b"body_bytes", "claim_history", b"claim_history", "claims", b"claims", "dead_pack_bytes", b"dead_pack_bytes", "dead_packs", b"dead_packs", "directory", b"directory", "earlier_histories", b"earlier_histories", "format", b"format", "history", b"history", "is_detaching", b"is_detaching", "pack_bytes", b"pack_bytes", "packs", b"packs", "progress", b"progress", "release_index", b"release_index", "summary_bytes", b"summary_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -297,6 +311,9 @@ class ColdCommand(_message.Message):
     RECALL_BODIES_FIELD_NUMBER: _builtins.int
     SAVE_PROGRESS_FIELD_NUMBER: _builtins.int
     BEGIN_HISTORY_FIELD_NUMBER: _builtins.int
+    RENEW_CLAIM_FIELD_NUMBER: _builtins.int
+    BEGIN_DETACH_FIELD_NUMBER: _builtins.int
+    FINISH_DETACH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def register_pack(self) -> Global___RegisterPack: ...
     @_builtins.property
@@ -313,6 +330,12 @@ class ColdCommand(_message.Message):
 
     @_builtins.property
     def begin_history(self) -> Global___BeginHistory: ...
+    @_builtins.property
+    def renew_claim(self) -> Global___RenewClaim: ...
+    @_builtins.property
+    def begin_detach(self) -> Global___BeginDetach: ...
+    @_builtins.property
+    def finish_detach(self) -> Global___FinishDetach: ...
     def __init__(
         self,
         *,
@@ -323,12 +346,15 @@ class ColdCommand(_message.Message):
         recall_bodies: Global___RecallBodies | None = ...,
         save_progress: Global___MoveProgress | None = ...,
         begin_history: Global___BeginHistory | None = ...,
+        renew_claim: Global___RenewClaim | None = ...,
+        begin_detach: Global___BeginDetach | None = ...,
+        finish_detach: Global___FinishDetach | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "begin_history", b"begin_history", "forget_packs", b"forget_packs", "move_bodies", b"move_bodies", "recall_bodies", b"recall_bodies", "register_pack", b"register_pack", "save_progress", b"save_progress", "seal_packs", b"seal_packs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "begin_detach", b"begin_detach", "begin_history", b"begin_history", "finish_detach", b"finish_detach", "forget_packs", b"forget_packs", "move_bodies", b"move_bodies", "recall_bodies", b"recall_bodies", "register_pack", b"register_pack", "renew_claim", b"renew_claim", "save_progress", b"save_progress", "seal_packs", b"seal_packs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "begin_history", b"begin_history", "forget_packs", b"forget_packs", "move_bodies", b"move_bodies", "recall_bodies", b"recall_bodies", "register_pack", b"register_pack", "save_progress", b"save_progress", "seal_packs", b"seal_packs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "begin_detach", b"begin_detach", "begin_history", b"begin_history", "finish_detach", b"finish_detach", "forget_packs", b"forget_packs", "move_bodies", b"move_bodies", "recall_bodies", b"recall_bodies", "register_pack", b"register_pack", "renew_claim", b"renew_claim", "save_progress", b"save_progress", "seal_packs", b"seal_packs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["register_pack", "move_bodies", "seal_packs", "forget_packs", "recall_bodies", "save_progress", "begin_history"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["register_pack", "move_bodies", "seal_packs", "forget_packs", "recall_bodies", "save_progress", "begin_history", "renew_claim", "begin_detach", "finish_detach"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -557,6 +583,69 @@ class BeginHistory(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BeginHistory: _TypeAlias = BeginHistory  # noqa: Y015
+
+@_typing.final
+class RenewClaim(_message.Message):
+    """Records a new random ID, which no copy of the cluster can know. Its marker may be written to the
+    bucket only after this command has been applied. A shard without a directory ignores it.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLAIM_FIELD_NUMBER: _builtins.int
+    LISTED_CLAIMS_FIELD_NUMBER: _builtins.int
+    claim: _builtins.bytes
+    @_builtins.property
+    def listed_claims(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The earlier claims whose markers exist. They stay in the record, however old they are."""
+
+    def __init__(
+        self,
+        *,
+        claim: _builtins.bytes = ...,
+        listed_claims: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "listed_claims", b"listed_claims"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewClaim: _TypeAlias = RenewClaim  # noqa: Y015
+
+@_typing.final
+class BeginDetach(_message.Message):
+    """Sets ColdShardRecord.is_detaching if the shard has a directory. No pack can then be registered."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BeginDetach: _TypeAlias = BeginDetach  # noqa: Y015
+
+@_typing.final
+class FinishDetach(_message.Message):
+    """Forgets the directory of a detaching shard that has no packs. Its next pack gets a new one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishDetach: _TypeAlias = FinishDetach  # noqa: Y015
 
 @_typing.final
 class ColdOutcome(_message.Message):

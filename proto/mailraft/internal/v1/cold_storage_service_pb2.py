@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n/mailraft/internal/v1/cold_storage_service.proto\x12\x14mailraft.internal.v1\x1a\x19mailraft/v1/options.proto\"(\n\x14GetColdStatusRequest\x12\x10\n\x08\x64\x65tailed\x18\x01 \x01(\x08\"\xac\x01\n\x15GetColdStatusResponse\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0f\n\x07key_ids\x18\x02 \x03(\t\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x35\n\x06shards\x18\x04 \x03(\x0b\x32%.mailraft.internal.v1.ColdShardStatus\x12\x1a\n\x12recall_space_bytes\x18\x05 \x01(\x04\x12\x11\n\trecalling\x18\x06 \x01(\x08\"\xd5\x01\n\x0f\x43oldShardStatus\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07leading\x18\x02 \x01(\x08\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12\x13\n\x0b\x63old_bodies\x18\x04 \x01(\x04\x12\x12\n\ncold_bytes\x18\x05 \x01(\x04\x12\r\n\x05packs\x18\x06 \x01(\x04\x12\x14\n\x0c\x62ucket_bytes\x18\x07 \x01(\x04\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12,\n\x04keys\x18\t \x03(\x0b\x32\x1e.mailraft.internal.v1.KeyUsage\")\n\x08KeyUsage\x12\x0e\n\x06key_id\x18\x01 \x01(\t\x12\r\n\x05packs\x18\x02 \x01(\x04\"[\n\x16\x43heckColdAccessRequest\x12\x0f\n\x07readers\x18\x01 \x03(\r\x12\x19\n\x11ignore_lost_packs\x18\x02 \x01(\x08\x12\x15\n\raccept_bucket\x18\x03 \x01(\x08\"T\n\x17\x43heckColdAccessResponse\x12\x39\n\x08problems\x18\x01 \x03(\x0b\x32\'.mailraft.internal.v1.ColdAccessProblem\"5\n\x11\x43oldAccessProblem\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0f\n\x07problem\x18\x02 \x01(\t\"J\n\x10ReadProbeRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tfrom_node\x18\x02 \x01(\r\x12\x0f\n\x07to_node\x18\x03 \x01(\r\"1\n\x11ReadProbeResponse\x12\r\n\x05token\x18\x01 \x01(\x0c\x12\r\n\x05\x65rror\x18\x02 \x01(\t2\xf1\x02\n\x12\x43oldStorageService\x12u\n\rGetColdStatus\x12*.mailraft.internal.v1.GetColdStatusRequest\x1a+.mailraft.internal.v1.GetColdStatusResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12z\n\x0f\x43heckColdAccess\x12,.mailraft.internal.v1.CheckColdAccessRequest\x1a-.mailraft.internal.v1.CheckColdAccessResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12h\n\tReadProbe\x12&.mailraft.internal.v1.ReadProbeRequest\x1a\'.mailraft.internal.v1.ReadProbeResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n/mailraft/internal/v1/cold_storage_service.proto\x12\x14mailraft.internal.v1\x1a\x19mailraft/v1/options.proto\"(\n\x14GetColdStatusRequest\x12\x10\n\x08\x64\x65tailed\x18\x01 \x01(\x08\"\xac\x01\n\x15GetColdStatusResponse\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0f\n\x07key_ids\x18\x02 \x03(\t\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x35\n\x06shards\x18\x04 \x03(\x0b\x32%.mailraft.internal.v1.ColdShardStatus\x12\x1a\n\x12recall_space_bytes\x18\x05 \x01(\x04\x12\x11\n\trecalling\x18\x06 \x01(\x08\"\xe8\x01\n\x0f\x43oldShardStatus\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07leading\x18\x02 \x01(\x08\x12\x15\n\rapplied_index\x18\x03 \x01(\x04\x12\x13\n\x0b\x63old_bodies\x18\x04 \x01(\x04\x12\x12\n\ncold_bytes\x18\x05 \x01(\x04\x12\r\n\x05packs\x18\x06 \x01(\x04\x12\x14\n\x0c\x62ucket_bytes\x18\x07 \x01(\x04\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12,\n\x04keys\x18\t \x03(\x0b\x32\x1e.mailraft.internal.v1.KeyUsage\x12\x11\n\tdetaching\x18\n \x01(\x08\")\n\x08KeyUsage\x12\x0e\n\x06key_id\x18\x01 \x01(\t\x12\r\n\x05packs\x18\x02 \x01(\x04\"[\n\x16\x43heckColdAccessRequest\x12\x0f\n\x07readers\x18\x01 \x03(\r\x12\x19\n\x11ignore_lost_packs\x18\x02 \x01(\x08\x12\x15\n\raccept_bucket\x18\x03 \x01(\x08\"T\n\x17\x43heckColdAccessResponse\x12\x39\n\x08problems\x18\x01 \x03(\x0b\x32\'.mailraft.internal.v1.ColdAccessProblem\"5\n\x11\x43oldAccessProblem\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0f\n\x07problem\x18\x02 \x01(\t\"J\n\x10ReadProbeRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tfrom_node\x18\x02 \x01(\r\x12\x0f\n\x07to_node\x18\x03 \x01(\r\"1\n\x11ReadProbeResponse\x12\r\n\x05token\x18\x01 \x01(\x0c\x12\r\n\x05\x65rror\x18\x02 \x01(\t2\xf1\x02\n\x12\x43oldStorageService\x12u\n\rGetColdStatus\x12*.mailraft.internal.v1.GetColdStatusRequest\x1a+.mailraft.internal.v1.GetColdStatusResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12z\n\x0f\x43heckColdAccess\x12,.mailraft.internal.v1.CheckColdAccessRequest\x1a-.mailraft.internal.v1.CheckColdAccessResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12h\n\tReadProbe\x12&.mailraft.internal.v1.ReadProbeRequest\x1a\'.mailraft.internal.v1.ReadProbeResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,19 +43,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETCOLDSTATUSRESPONSE']._serialized_start=143
   _globals['_GETCOLDSTATUSRESPONSE']._serialized_end=315
   _globals['_COLDSHARDSTATUS']._serialized_start=318
-  _globals['_COLDSHARDSTATUS']._serialized_end=531
-  _globals['_KEYUSAGE']._serialized_start=533
-  _globals['_KEYUSAGE']._serialized_end=574
-  _globals['_CHECKCOLDACCESSREQUEST']._serialized_start=576
-  _globals['_CHECKCOLDACCESSREQUEST']._serialized_end=667
-  _globals['_CHECKCOLDACCESSRESPONSE']._serialized_start=669
-  _globals['_CHECKCOLDACCESSRESPONSE']._serialized_end=753
-  _globals['_COLDACCESSPROBLEM']._serialized_start=755
-  _globals['_COLDACCESSPROBLEM']._serialized_end=808
-  _globals['_READPROBEREQUEST']._serialized_start=810
-  _globals['_READPROBEREQUEST']._serialized_end=884
-  _globals['_READPROBERESPONSE']._serialized_start=886
-  _globals['_READPROBERESPONSE']._serialized_end=935
-  _globals['_COLDSTORAGESERVICE']._serialized_start=938
-  _globals['_COLDSTORAGESERVICE']._serialized_end=1307
+  _globals['_COLDSHARDSTATUS']._serialized_end=550
+  _globals['_KEYUSAGE']._serialized_start=552
+  _globals['_KEYUSAGE']._serialized_end=593
+  _globals['_CHECKCOLDACCESSREQUEST']._serialized_start=595
+  _globals['_CHECKCOLDACCESSREQUEST']._serialized_end=686
+  _globals['_CHECKCOLDACCESSRESPONSE']._serialized_start=688
+  _globals['_CHECKCOLDACCESSRESPONSE']._serialized_end=772
+  _globals['_COLDACCESSPROBLEM']._serialized_start=774
+  _globals['_COLDACCESSPROBLEM']._serialized_end=827
+  _globals['_READPROBEREQUEST']._serialized_start=829
+  _globals['_READPROBEREQUEST']._serialized_end=903
+  _globals['_READPROBERESPONSE']._serialized_start=905
+  _globals['_READPROBERESPONSE']._serialized_end=954
+  _globals['_COLDSTORAGESERVICE']._serialized_start=957
+  _globals['_COLDSTORAGESERVICE']._serialized_end=1326
 # @@protoc_insertion_point(module_scope)

@@ -97,6 +97,7 @@ class ColdShardStatus(_message.Message):
     BUCKET_BYTES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    DETACHING_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     leading: _builtins.bool
     applied_index: _builtins.int
@@ -108,6 +109,8 @@ class ColdShardStatus(_message.Message):
     bucket_bytes: _builtins.int
     problem: _builtins.str
     """Set by a leader: why its background work has paused or failed."""
+    detaching: _builtins.bool
+    """True until the shard has finished `mailraft cold detach`."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyUsage]:
         """Set by a leader if the request has `detailed`."""
@@ -124,10 +127,11 @@ class ColdShardStatus(_message.Message):
         bucket_bytes: _builtins.int = ...,
         problem: _builtins.str = ...,
         keys: _abc.Iterable[Global___KeyUsage] | None = ...,
+        detaching: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "bucket_bytes", b"bucket_bytes", "cold_bodies", b"cold_bodies", "cold_bytes", b"cold_bytes", "keys", b"keys", "leading", b"leading", "packs", b"packs", "problem", b"problem", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "bucket_bytes", b"bucket_bytes", "cold_bodies", b"cold_bodies", "cold_bytes", b"cold_bytes", "detaching", b"detaching", "keys", b"keys", "leading", b"leading", "packs", b"packs", "problem", b"problem", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

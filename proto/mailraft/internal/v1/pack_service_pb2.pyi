@@ -344,3 +344,84 @@ class DropUnknownPacksResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DropUnknownPacksResponse: _TypeAlias = DropUnknownPacksResponse  # noqa: Y015
+
+@_typing.final
+class DetachPacksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    validate_only: _builtins.bool
+    """Only checks that the shard can be detached."""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        validate_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DetachPacksRequest: _TypeAlias = DetachPacksRequest  # noqa: Y015
+
+@_typing.final
+class DetachPacksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DetachPacksResponse: _TypeAlias = DetachPacksResponse  # noqa: Y015
+
+@_typing.final
+class ClaimPacksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    validate_only: _builtins.bool
+    """Only counts the claims of other clusters."""
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        validate_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimPacksRequest: _TypeAlias = ClaimPacksRequest  # noqa: Y015
+
+@_typing.final
+class ClaimPacksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OTHER_CLAIMS_FIELD_NUMBER: _builtins.int
+    other_claims: _builtins.int
+    """The number of claims of other clusters that were found."""
+    def __init__(
+        self,
+        *,
+        other_claims: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["other_claims", b"other_claims"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimPacksResponse: _TypeAlias = ClaimPacksResponse  # noqa: Y015

@@ -63,6 +63,16 @@ class PackServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DropUnknownPacksRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DropUnknownPacksResponse.FromString,
                 _registered_method=True)
+        self.DetachPacks = channel.unary_unary(
+                '/mailraft.internal.v1.PackService/DetachPacks',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DetachPacksRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DetachPacksResponse.FromString,
+                _registered_method=True)
+        self.ClaimPacks = channel.unary_unary(
+                '/mailraft.internal.v1.PackService/ClaimPacks',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.ClaimPacksRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.ClaimPacksResponse.FromString,
+                _registered_method=True)
 
 
 class PackServiceServicer:
@@ -111,6 +121,22 @@ class PackServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DetachPacks(self, request, context):
+        """Makes the shard recall its bodies and then forget its packs without deleting them. Responds
+        when the start is committed. Requires feature level 5.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ClaimPacks(self, request, context):
+        """Removes the claims of other clusters on the shard's packs. A cluster that is still running
+        renews its claim before any pack is deleted. Requires feature level 5.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PackServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -138,6 +164,16 @@ def add_PackServiceServicer_to_server(servicer, server):
                     servicer.DropUnknownPacks,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DropUnknownPacksRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DropUnknownPacksResponse.SerializeToString,
+            ),
+            'DetachPacks': grpc.unary_unary_rpc_method_handler(
+                    servicer.DetachPacks,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DetachPacksRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DetachPacksResponse.SerializeToString,
+            ),
+            'ClaimPacks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClaimPacks,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.ClaimPacksRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_pack__service__pb2.ClaimPacksResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -279,6 +315,60 @@ class PackService:
             '/mailraft.internal.v1.PackService/DropUnknownPacks',
             mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DropUnknownPacksRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DropUnknownPacksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DetachPacks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.PackService/DetachPacks',
+            mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DetachPacksRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_pack__service__pb2.DetachPacksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClaimPacks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.PackService/ClaimPacks',
+            mailraft_dot_internal_dot_v1_dot_pack__service__pb2.ClaimPacksRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_pack__service__pb2.ClaimPacksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -55,6 +55,14 @@ class PackServiceStub:
     """Deletes the packs of which the shard has no record, after reading every cold body. Fails with
     DATA_LOSS, and deletes nothing, if a cold body cannot be read from its pack.
     """
+    DetachPacks: _grpc.UnaryUnaryMultiCallable[_pack_service_pb2.DetachPacksRequest, _pack_service_pb2.DetachPacksResponse]
+    """Makes the shard recall its bodies and then forget its packs without deleting them. Responds
+    when the start is committed. Requires feature level 5.
+    """
+    ClaimPacks: _grpc.UnaryUnaryMultiCallable[_pack_service_pb2.ClaimPacksRequest, _pack_service_pb2.ClaimPacksResponse]
+    """Removes the claims of other clusters on the shard's packs. A cluster that is still running
+    renews its claim before any pack is deleted. Requires feature level 5.
+    """
 
 @_typing.type_check_only
 class PackServiceAsyncStub(PackServiceStub):
@@ -82,6 +90,14 @@ class PackServiceAsyncStub(PackServiceStub):
     DropUnknownPacks: _aio.UnaryUnaryMultiCallable[_pack_service_pb2.DropUnknownPacksRequest, _pack_service_pb2.DropUnknownPacksResponse]  # type: ignore[assignment]
     """Deletes the packs of which the shard has no record, after reading every cold body. Fails with
     DATA_LOSS, and deletes nothing, if a cold body cannot be read from its pack.
+    """
+    DetachPacks: _aio.UnaryUnaryMultiCallable[_pack_service_pb2.DetachPacksRequest, _pack_service_pb2.DetachPacksResponse]  # type: ignore[assignment]
+    """Makes the shard recall its bodies and then forget its packs without deleting them. Responds
+    when the start is committed. Requires feature level 5.
+    """
+    ClaimPacks: _aio.UnaryUnaryMultiCallable[_pack_service_pb2.ClaimPacksRequest, _pack_service_pb2.ClaimPacksResponse]  # type: ignore[assignment]
+    """Removes the claims of other clusters on the shard's packs. A cluster that is still running
+    renews its claim before any pack is deleted. Requires feature level 5.
     """
 
 class PackServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -137,6 +153,26 @@ class PackServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_pack_service_pb2.DropUnknownPacksResponse, _abc.Awaitable[_pack_service_pb2.DropUnknownPacksResponse]]:
         """Deletes the packs of which the shard has no record, after reading every cold body. Fails with
         DATA_LOSS, and deletes nothing, if a cold body cannot be read from its pack.
+        """
+
+    @_abc_1.abstractmethod
+    def DetachPacks(
+        self,
+        request: _pack_service_pb2.DetachPacksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_pack_service_pb2.DetachPacksResponse, _abc.Awaitable[_pack_service_pb2.DetachPacksResponse]]:
+        """Makes the shard recall its bodies and then forget its packs without deleting them. Responds
+        when the start is committed. Requires feature level 5.
+        """
+
+    @_abc_1.abstractmethod
+    def ClaimPacks(
+        self,
+        request: _pack_service_pb2.ClaimPacksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_pack_service_pb2.ClaimPacksResponse, _abc.Awaitable[_pack_service_pb2.ClaimPacksResponse]]:
+        """Removes the claims of other clusters on the shard's packs. A cluster that is still running
+        renews its claim before any pack is deleted. Requires feature level 5.
         """
 
 def add_PackServiceServicer_to_server(servicer: PackServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

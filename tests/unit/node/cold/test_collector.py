@@ -18,6 +18,7 @@ from cold_audit import audit_cold_storage
 from mailraft.internal.v1 import cold_pb2, command_pb2
 from mailraft.node.cold import collector, objects
 from mailraft.node.cold.access import OpenBucket
+from mailraft.node.cold.claims import ClaimKeeper
 from mailraft.node.cold.collector import PackCollector
 from mailraft.node.cold.fence import FencedError
 from mailraft.node.cold.session import ColdStepError
@@ -29,6 +30,7 @@ from mailraft.node.mailstore.cold import names, rows
 from mailraft.objects.encryption import EncryptionKey, KeyRing
 from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.v1 import common_pb2
+from mailraft.wire import feature_levels
 from memory_bucket import MemoryBucket
 
 KEYS = KeyRing((EncryptionKey.generate(),))
@@ -59,6 +61,7 @@ class FakeSession:
             now_s=lambda: 0.0,
             run_in_thread=self._run,
             random_bytes=os.urandom,
+            guard=ClaimKeeper(lambda: feature_levels.COLD_STORAGE),
             metrics=ColdMetrics(CollectorRegistry()),
         )
         self.mail.run(d.CreateAccount("al"))

@@ -124,7 +124,7 @@ async def test_bodies_stay_local_unless_the_pack_was_read_back(
     cluster.before_request = lambda _: None
     await cluster.move_all()
     assert cluster.state.bodies == 3
-    assert list(cluster.objects) == [each.name for each in cluster.list_packs()]
+    assert cluster.list_pack_objects() == [each.name for each in cluster.list_packs()]
 
 
 async def test_a_body_that_fails_verification_stays_local_and_is_retried(

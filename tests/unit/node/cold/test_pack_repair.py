@@ -218,12 +218,14 @@ async def test_repacked_bodies_are_found_in_unknown_packs(
     await cluster.start(1)
     await wait_until(lambda: cluster.leader != 0)
 
-    client, unknown = PackClient(nodes), len(cluster.objects)
+    client, unknown = PackClient(nodes), len(cluster.list_pack_objects())
     with pytest.raises(errors.DataLossError, match="no pack of shard 1 was deleted"):
         await client.drop_unknown(SHARD, dry_run=False)
     result = await repair_packs(client, SHARD, None, cluster.map.cluster_id)
     assert (result.from_bucket, result.remaining) == (len(MESSAGES), 0)
-    assert await client.drop_unknown(SHARD, dry_run=True) == len(cluster.objects) == unknown
+    assert await client.drop_unknown(SHARD, dry_run=True) == unknown
+    assert len(cluster.list_pack_objects()) == unknown
+    assert await client.claim(SHARD, dry_run=False)  # The rollback has lost a claim.
     assert await client.drop_unknown(SHARD, dry_run=False) == unknown
-    assert not cluster.objects
+    assert not cluster.list_pack_objects()
     assert await fetch_messages(cluster.mail) == sorted(MESSAGES)

@@ -218,7 +218,8 @@ async def test_deleted_mail_leaves_the_bucket(cluster: ColdCluster) -> None:
         await delete_dead_packs(cluster)
     [record] = cluster.list_packs()
     assert (len(old), record.live_bodies, record.live_bytes) == (2, 4, record.content_bytes)
-    assert set(cluster.objects) - old == set(cluster.objects) == {record.name}
+    assert cluster.list_pack_objects() == [record.name]
+    assert record.name not in old
     assert cluster.state.summary_bytes == summary_bytes > 0
     assert await cluster.list_mail() == kept
 
@@ -232,7 +233,7 @@ async def test_packs_under_an_old_key_are_repacked(cluster: ColdCluster) -> None
     cluster.key_file.write_bytes(KeyRing((*cluster.keys.keys, key)).encode())
     for _ in range(2):
         await delete_dead_packs(cluster)
-    assert [read_key_id(data) for data in cluster.objects.values()] == [key.id]
+    assert [read_key_id(cluster.objects[name]) for name in cluster.list_pack_objects()] == [key.id]
     cluster.key_file.write_bytes(KeyRing((key,)).encode())
     await cluster.recall_all()
     assert await cluster.list_mail() == before
