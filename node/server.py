@@ -37,6 +37,7 @@ from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
 from mailraft.node.admin.packs import PackService
 from mailraft.node.admin.search_index import SearchIndexService
+from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.disk_check import RESERVE_FACTOR
 from mailraft.node.cold.monitor import AccessMonitor
@@ -563,6 +564,7 @@ class NodeServer:
                 self._lag.recent_lag_ms,
                 self.cold_access,
                 hold_log=self.cold.reclaimer.hold_log,
+                tokens=StoreTokens(options.data_dir),
             ),
             server,
         )

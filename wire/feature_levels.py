@@ -196,6 +196,9 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReadLogResponse.configuration_version": (
             "without it, log archiving uses the cluster map"
         ),
+        "mailraft.internal.v1.BackupService.RenewStoreToken": (
+            "without it, a backup cannot detect a copy of the cluster"
+        ),
         "mailraft.internal.v1.ShardLog.configuration_version": "it is stored only in backups",
         "mailraft.internal.v1.ShardLog.time_ms": "it is stored only in backups",
         "mailraft.internal.v1.ReportResponse.auto_rebalance": (

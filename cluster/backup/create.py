@@ -29,6 +29,7 @@ from mailraft.cluster.backup.format.manifest import (
 )
 from mailraft.cluster.backup.format.store import BackupReservation, BackupStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.ownership import StoreOwnership
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.v1 import admin_pb2, cluster_pb2
@@ -59,12 +60,14 @@ async def create(
     and `on_progress` is called with the number of bytes read. `locked` means that the caller
     already holds the store's lock. With `skip_lost`, the bodies of lost packs are omitted.
 
-    Raises StoreBusyError, DamagedBackupError, or MailraftError if a shard cannot be read.
+    Raises StoreBusyError, StoreSharedError, DamagedBackupError, or MailraftError if a shard cannot
+    be read.
     """
     async with AsyncExitStack() as stack:
         if not locked:
             await stack.enter_async_context(enter_store(store, store.lock()))
         await nodes.refresh_map()
+        await StoreOwnership(nodes, store).confirm()
         cluster_id = nodes.map.cluster_id
         earlier = await call_store(store, list_backups, store, cluster_id)
         parent = None if full else await call_store(store, find_parent, store, earlier)

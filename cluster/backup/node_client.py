@@ -32,6 +32,7 @@ READ_LOG_S_MAX = 120.0
 # The timeout between two responses, so that a hung node cannot stall the archive.
 READ_STEP_S_MAX = 6.0
 CREATE_S_MAX = 15.0
+TOKEN_S_MAX = 3.0
 CONTENTS_S_MAX = 600.0
 # How long a restore retries while no replica can respond, and the delay between attempts.
 RETRY_S_MAX, RETRY_DELAY_S = 30.0, 0.5
@@ -232,6 +233,20 @@ class BackupNodeClient:
                 result.configuration_version = self.resolve_version(request.group, node, reported)
                 return result
         raise errors.UnavailableError(f"node {node} ended the log of shard {request.group} early")
+
+    async def renew_store_token(
+        self, request: pb.RenewStoreTokenRequest
+    ) -> dict[int, pb.RenewStoreTokenResponse]:
+        """Send a backup store's new token to all nodes, and return the responses by node."""
+        responses = {}
+
+        async def send(node: int) -> None:
+            with suppress(grpc.aio.AioRpcError):  # The node is down, or of an earlier release.
+                stub = self._get_stub(node)
+                responses[node] = await stub.RenewStoreToken(request, timeout=TOKEN_S_MAX)
+
+        await asyncio.gather(*(send(each.id) for each in self.map.nodes))
+        return responses
 
     def _get_shard(self, group: int) -> cluster_pb2.Shard:
         return next(each for each in self.map.shards if each.id == group)

@@ -15,8 +15,14 @@ from mailraft.cluster.backup.format.archive import (
     read_segment,
 )
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.format.manifest import BackupManifest, compute_tag, list_backups
+from mailraft.cluster.backup.format.manifest import (
+    BackupManifest,
+    compute_tag,
+    format_conflict_name,
+    list_backups,
+)
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
+from mailraft.cluster.backup.ownership import check_no_conflict
 from mailraft.internal.v1 import backup_service_pb2 as pb
 
 
@@ -31,17 +37,24 @@ class PruneResult:
     kept: int
 
 
-def prune(store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = False) -> PruneResult:
+def prune(
+    store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = False, force: bool = False
+) -> PruneResult:
     """Remove everything except the newest `keep` backups, their chunks, and the log after the
     oldest.
 
     At least one backup is kept, and so is everything that an unfinished backup needs.
 
-    Raises StoreBusyError if the store is locked. Raises
+    Raises StoreBusyError if the store is locked, and StoreSharedError if a copy of the cluster has
+    used it, unless `force` ends that conflict. Raises
     DamagedBackupError or BackupKeyError, and removes nothing, if a manifest cannot be read, because
     its chunks are then unknown.
     """
     with store.lock(dry_run=dry_run):
+        if not force:
+            check_no_conflict(store, cluster_id)
+        elif not dry_run:
+            store.delete(format_conflict_name(cluster_id))
         # Reservations are read first, so a backup that completes now is seen in at least one form.
         reservations = store.collect_reservations(dry_run=dry_run)
         parents = {each.parent_tag for each in reservations}

@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from mailraft.cluster.backup.concurrency import call_store
-from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
+from mailraft.cluster.backup.format.archive import IDLE_HEAD_S, ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, StoreUnavailableError
 from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
+from mailraft.cluster.backup.ownership import StoreOwnership, StoreSharedError
 from mailraft.cluster.backup.prune import prune
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import raft_pb2
@@ -28,6 +29,8 @@ POLL_S = 2.0
 SEGMENT_S = 10.0
 SEGMENT_BYTES = 16 * 1024 * 1024
 PRUNE_RETRY_S = 60.0
+# A copy of a busy cluster is refused by the store if it is older than this.
+RENEW_TOKEN_S = 60.0
 BACKUP_RETRY_S = 300.0  # The delay after a scheduled backup could not read a shard.
 # The number of shards that are polled concurrently.
 CONCURRENT = 8
@@ -79,6 +82,7 @@ class LogArchiver:
     segment_s: float = SEGMENT_S
     bytes_per_s: int = 0
     _archive: LogArchive = field(init=False)
+    _ownership: StoreOwnership = field(init=False)
     _buffered: dict[int, list[raft_pb2.LogEntry]] = field(default_factory=dict)
     # Includes the buffered entries.
     _positions: dict[int, ArchivePosition] = field(default_factory=dict)
@@ -91,13 +95,14 @@ class LogArchiver:
 
     def __post_init__(self) -> None:
         self._archive = LogArchive(self.store, self.nodes.map.cluster_id)
+        self._ownership = StoreOwnership(self.nodes, self.store)
 
     async def run(self) -> None:
         """Archive the log until cancelled.
 
         Node errors are reported and retried.
 
-        Raises DamagedBackupError or StoreUnavailableError.
+        Raises DamagedBackupError, StoreSharedError or StoreUnavailableError.
         """
         await self.begin()
         is_available = True
@@ -106,18 +111,19 @@ class LogArchiver:
                 start_s = time.monotonic()
                 await self.step()
                 await asyncio.sleep(max(0.0, start_s + self.poll_s - time.monotonic()))
-        except StoreUnavailableError:
+        except (StoreSharedError, StoreUnavailableError):
             # The next run reads the buffered entries from the nodes again.
             is_available = False
             raise
         finally:
             if is_available:
-                await call_store(self.store, partial(self.flush, force_head=True))
+                await self._confirm_and_flush(force_head=True)
 
     async def begin(self) -> None:
         """Resume at the end of the archive or after the newest backup, taking a first backup if
         needed.
         """
+        await self._ownership.confirm()
         await call_store(self.store, self._archive.open)
         self._positions = dict(self._archive.positions)
         self._last_write_s = time.monotonic()
@@ -151,9 +157,9 @@ class LogArchiver:
             self._buffer(group, reads[group])
         is_segment_due = time.monotonic() - self._last_write_s >= self.segment_s
         if is_segment_due or self._buffered_bytes >= SEGMENT_BYTES:
-            await call_store(self.store, self.flush)
+            await self._confirm_and_flush()
         if forced or gaps:
-            await call_store(self.store, self.flush)
+            await self._confirm_and_flush()
             await self._take_base_backup(FORCED if forced else GAP, forced | gaps)
         elif await self._is_backup_due():
             await self._take_base_backup(SCHEDULED, set())
@@ -166,6 +172,10 @@ class LogArchiver:
         stored = self._archive.add(self._buffered, self._positions, force_head=force_head)
         self._buffered, self._buffered_bytes, self._last_write_s = {}, 0, time.monotonic()
         self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), dict(self._failed)))
+
+    async def _confirm_and_flush(self, *, force_head: bool = False) -> None:
+        await self._ownership.confirm(RENEW_TOKEN_S if self._buffered else IDLE_HEAD_S)
+        await call_store(self.store, partial(self.flush, force_head=force_head))
 
     async def _read(self, group: int) -> LogRead | None:
         try:
@@ -207,7 +217,7 @@ class LogArchiver:
         """Take a base backup, and restart the archive of the given shards from its position."""
         # The head file that is written below must not claim entries that are only buffered.
         if self._buffered:
-            await call_store(self.store, self.flush)
+            await self._confirm_and_flush()
         try:
             manifest = await self.take_backup()
         except (StoreBusyError, errors.MailraftError) as error:
@@ -239,6 +249,8 @@ class LogArchiver:
         except StoreBusyError as error:
             log.warning("could not prune the backup store, and will try again: %s", error)
             self._prune_retry_s = time.monotonic() + PRUNE_RETRY_S
+        except StoreSharedError as error:
+            log.error("%s; see docs/backup.md", error)  # noqa: TRY400  # A traceback adds nothing.
 
     async def _write_positions(self, *, force_segment: bool) -> None:
         add = partial(

@@ -18,6 +18,7 @@ import grpc
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, command_pb2, record_pb2
 from mailraft.node.admin.backup_source import BackupSource
+from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.common.interfaces import GroupId, LogCorruptError, View
@@ -65,6 +66,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         cold: ColdAccess | None = None,
         run_in_thread: RunInThread = asyncio.to_thread,
         hold_log: Callable[[GroupId, int], None] = lambda _group, _index: None,
+        tokens: StoreTokens | None = None,
     ) -> None:
         """Create the service.
 
@@ -74,7 +76,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self._node, self._lag_ms, self._hold_log = node, lag_ms, hold_log
         self._cold, self._run_in_thread = cold or ColdAccess(ColdOptions()), run_in_thread
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
-        self._busy = False
+        self._tokens, self._busy = tokens, False
 
     async def ReadShard(  # noqa: N802  # the name of the RPC
         self, request: pb.ReadShardRequest, context: Context
@@ -137,6 +139,18 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             await errors.abort(context, error)
         except EngineError as error:
             await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
+
+    async def RenewStoreToken(  # noqa: N802  # the name of the RPC
+        self, request: pb.RenewStoreTokenRequest, context: Context
+    ) -> pb.RenewStoreTokenResponse:
+        if self._tokens is None:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this node stores no tokens")
+        try:
+            return await asyncio.to_thread(self._tokens.renew, request)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+        except OSError as error:
+            await errors.abort(context, errors.UnavailableError(f"cannot store the token: {error}"))
 
     async def CreateRestored(  # noqa: N802  # the name of the RPC
         self, request: pb.CreateRestoredRequest, context: Context

@@ -180,6 +180,10 @@ class ShardNodes:
     async def refresh_map(self) -> None:
         """Do nothing, because the fake cluster map never changes."""
 
+    async def renew_store_token(self, _request: object) -> dict:
+        """Return no responses, as for nodes of an earlier release."""
+        return {}
+
     async def read_log(self, group: int, after_index: int, _bytes_per_s: int) -> LogRead:
         engine, version = self.shard.engine, self.shard.configuration_version
         last, at = engine.applied(group)[0], after_index

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import os
 import shutil
 import signal
 import subprocess
 import time
 import uuid
-from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from email.utils import formatdate
-from http.client import HTTPConnection
+from contextlib import contextmanager
 from pathlib import Path
 
 from mailraft.cluster.local import ports
@@ -56,23 +51,18 @@ rgw_enable_apis = s3
 rgw_frontends = beast endpoint=127.0.0.1:{port}
 rgw_thread_pool_size = 16
 """
-_DEFAULT_RETENTION = (
-    b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>"
-    b"<DefaultRetention><Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention>"
-    b"</Rule></ObjectLockConfiguration>"
-)
 
 
 class Ceph:
     """A Ceph cluster with the interface of SeaweedFs. `kill` and `freeze` affect only radosgw."""
 
-    def __init__(self, directory: Path, *, object_lock: bool) -> None:
-        self._directory, self._object_lock = directory, object_lock
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._monitor_port, self.port = ports.choose(2)
         self._daemons: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self) -> None:
-        """Start radosgw. The first call also creates the cluster, the user and the bucket."""
+        """Start radosgw. The first call also creates the cluster and the user."""
         is_new = not self._daemons
         if is_new:
             self._create_cluster()
@@ -85,7 +75,6 @@ class Ceph:
         if is_new:
             keys = f"--access-key={ACCESS_KEY}", f"--secret={SECRET_KEY}"
             self._run("radosgw-admin", "user", "create", "--uid=test", "--display-name=test", *keys)
-            self._create_bucket()
 
     def kill(self) -> None:
         self._daemons["radosgw"].kill()
@@ -123,34 +112,6 @@ class Ceph:
         self._run("ceph", "osd", "new", osd_id)
         self._run("ceph-osd", "--mkfs", "-i", "0", "--osd-uuid", osd_id)
         self._daemons["osd"] = self._spawn("ceph-osd", "-f", "-i", "0")
-
-    def _create_bucket(self) -> None:
-        if not self._object_lock:
-            self._put(f"/{BUCKET}")
-            return
-        self._put(f"/{BUCKET}", headers={"x-amz-bucket-object-lock-enabled": "true"})
-        self._put(f"/{BUCKET}?object-lock", _DEFAULT_RETENTION)
-
-    def _put(self, path: str, body: bytes = b"", headers: dict[str, str] | None = None) -> None:
-        """Send a request that obstore does not offer, with version 2 of the AWS signature."""
-        date, digest = (
-            formatdate(usegmt=True),
-            b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode(),
-        )
-        extra = [f"{name}:{value}" for name, value in (headers or {}).items()]
-        text = "\n".join(["PUT", digest, "", date, *extra, path.partition("?")[0]])
-        signature = b64encode(hmac.digest(SECRET_KEY.encode(), text.encode(), "sha1")).decode()
-        signed = {
-            "Date": date,
-            "Content-MD5": digest,
-            "Authorization": f"AWS {ACCESS_KEY}:{signature}",
-        }
-        with closing(
-            HTTPConnection("127.0.0.1", self.port, timeout=START_DEADLINE_S)
-        ) as connection:
-            connection.request("PUT", path, body, signed | (headers or {}))
-            response = connection.getresponse()
-            assert response.status == 200, response.read()
 
     def _spawn(self, *command: str) -> subprocess.Popen[bytes]:
         with (self._directory / "output").open("ab") as output:

@@ -21,6 +21,7 @@ class BackupFileKind(enum.StrEnum):
     BODIES = "bodies"
     SEGMENT = "segment"
     HEAD = "head"
+    OWNER = "owner"
 
 
 class DamagedBackupError(ClusterError):

@@ -181,6 +181,14 @@ def format_head_name(cluster_id: str) -> str:
     return f"clusters/{cluster_id}/head"
 
 
+def format_owner_name(cluster_id: str) -> str:
+    return f"clusters/{cluster_id}/owner"
+
+
+def format_conflict_name(cluster_id: str) -> str:
+    return f"clusters/{cluster_id}/conflict"
+
+
 def list_backups(store: BackupStore, cluster_id: str = "") -> list[BackupManifest]:
     """Read the manifests of one cluster, or of all clusters in the store, oldest first.
 
@@ -200,7 +208,9 @@ def find_only_cluster(store: BackupStore) -> str:
 
     Raises BackupNotFoundError if there are none or several.
     """
-    ids = sorted({name.split("/")[1] for name, _ in store.list("clusters/")})
+    names = {name: name.split("/")[1] for name, _ in store.list("clusters/")}
+    # A cluster whose first backup has failed has only its owner file.
+    ids = sorted({each for name, each in names.items() if name != format_owner_name(each)})
     if len(ids) == 1:
         return ids[0]
     if not ids:

@@ -32,7 +32,10 @@ log = logging.getLogger(__name__)
 
 LEASE_NAME = ".lock"
 LEASE_S, RENEW_EVERY_S = 120.0, 30.0
-_UNSAFE_HINT = "use a server that supports conditional writes, or a directory"
+_UNSAFE_HINT = (
+    "use a server that supports conditional writes, or a directory; Ceph 16 supports them only in "
+    "a bucket without versioning"
+)
 
 
 class UnsafeBucketError(ClusterError):

@@ -282,6 +282,10 @@ def prune(
     store: StoreOption,
     keep: Annotated[int, typer.Option(min=1, help="Number of most recent backups to keep.")],
     of: ClusterIdOption = "",
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Resume pruning after a copy of the cluster used the store."),
+    ] = False,
     key_file: KeyFileOption = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
@@ -295,7 +299,7 @@ def prune(
 
     with report_errors(output):
         backup_store, cluster_id = open_store(store, of, key_file)
-        result = prune_backups(backup_store, cluster_id, keep, dry_run=dry_run)
+        result = prune_backups(backup_store, cluster_id, keep, dry_run=dry_run, force=force)
     line = (
         f"removed backups={len(result.backups)} chunks={result.chunks} segments={result.segments}"
     )

@@ -17,6 +17,7 @@ from tests.sim.disasters.nodes import SimulatedNode
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.services.base import Handler, HandlerCall, to_error
 from mailraft.node.services.register import create_services
 from mailraft.passwords import hashes as passwords
@@ -99,6 +100,11 @@ class BackupNodes(BackupNodeClient):
 
         super().__init__(cluster.map(), Insecure(), fetch_map)
         self._cluster = cluster
+
+    async def renew_store_token(self, request: pb.RenewStoreTokenRequest) -> dict[int, Any]:
+        """Let the running nodes renew their tokens, so that a false conflict fails a history."""
+        running = {number: node for number, node in self._cluster.nodes.items() if node.up}
+        return {n: StoreTokens(node.directory).renew(request) for n, node in running.items()}
 
     def _get_stub(self, node: int) -> Any:
         return _Stub(self._cluster, node)

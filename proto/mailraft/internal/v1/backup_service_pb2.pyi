@@ -268,6 +268,57 @@ class MessageContent(_message.Message):
 Global___MessageContent: _TypeAlias = MessageContent  # noqa: Y015
 
 @_typing.final
+class RenewStoreTokenRequest(_message.Message):
+    """Each value is random, and consists of 32 hexadecimal digits."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORE_ID_FIELD_NUMBER: _builtins.int
+    CURRENT_TOKEN_FIELD_NUMBER: _builtins.int
+    NEW_TOKEN_FIELD_NUMBER: _builtins.int
+    store_id: _builtins.str
+    current_token: _builtins.str
+    """The token in the store. Empty if the store has none yet."""
+    new_token: _builtins.str
+    def __init__(
+        self,
+        *,
+        store_id: _builtins.str = ...,
+        current_token: _builtins.str = ...,
+        new_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["current_token", b"current_token", "new_token", b"new_token", "store_id", b"store_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewStoreTokenRequest: _TypeAlias = RenewStoreTokenRequest  # noqa: Y015
+
+@_typing.final
+class RenewStoreTokenResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KNOWS_STORE_FIELD_NUMBER: _builtins.int
+    KNOWS_TOKEN_FIELD_NUMBER: _builtins.int
+    knows_store: _builtins.bool
+    """Whether the node had any token of this store, and whether it had `current_token`."""
+    knows_token: _builtins.bool
+    def __init__(
+        self,
+        *,
+        knows_store: _builtins.bool = ...,
+        knows_token: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["knows_store", b"knows_store", "knows_token", b"knows_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewStoreTokenResponse: _TypeAlias = RenewStoreTokenResponse  # noqa: Y015
+
+@_typing.final
 class CreateRestoredRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

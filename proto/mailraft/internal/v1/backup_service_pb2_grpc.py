@@ -51,6 +51,11 @@ class BackupServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.FromString,
                 _registered_method=True)
+        self.RenewStoreToken = channel.unary_unary(
+                '/mailraft.internal.v1.BackupService/RenewStoreToken',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenResponse.FromString,
+                _registered_method=True)
         self.CreateRestored = channel.unary_unary(
                 '/mailraft.internal.v1.BackupService/CreateRestored',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.CreateRestoredRequest.SerializeToString,
@@ -91,6 +96,15 @@ class BackupServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RenewStoreToken(self, request, context):
+        """Reports whether the node knows the token of a backup store, and records the next one in its
+        data directory. A copy of the cluster does not know the tokens that were issued after it was
+        made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateRestored(self, request, context):
         """Creates an account that is being restored from another cluster. Its state is ordered after its
         last state in that cluster. Must be sent to the shard's leader.
@@ -116,6 +130,11 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ReadContents,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.SerializeToString,
+            ),
+            'RenewStoreToken': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewStoreToken,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenResponse.SerializeToString,
             ),
             'CreateRestored': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateRestored,
@@ -206,6 +225,33 @@ class BackupService:
             '/mailraft.internal.v1.BackupService/ReadContents',
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewStoreToken(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.BackupService/RenewStoreToken',
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenResponse.FromString,
             options,
             channel_credentials,
             insecure,

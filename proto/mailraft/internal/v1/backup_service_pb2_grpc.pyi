@@ -51,6 +51,11 @@ class BackupServiceStub:
     """Streams the content hash of every message that an account has now, in order of message number,
     without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
     """
+    RenewStoreToken: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]
+    """Reports whether the node knows the token of a backup store, and records the next one in its
+    data directory. A copy of the cluster does not know the tokens that were issued after it was
+    made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+    """
     CreateRestored: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]
     """Creates an account that is being restored from another cluster. Its state is ordered after its
     last state in that cluster. Must be sent to the shard's leader.
@@ -78,6 +83,11 @@ class BackupServiceAsyncStub(BackupServiceStub):
     ReadContents: _aio.UnaryStreamMultiCallable[_backup_service_pb2.ReadContentsRequest, _backup_service_pb2.ReadContentsResponse]  # type: ignore[assignment]
     """Streams the content hash of every message that an account has now, in order of message number,
     without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
+    """
+    RenewStoreToken: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]  # type: ignore[assignment]
+    """Reports whether the node knows the token of a backup store, and records the next one in its
+    data directory. A copy of the cluster does not know the tokens that were issued after it was
+    made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
     """
     CreateRestored: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]  # type: ignore[assignment]
     """Creates an account that is being restored from another cluster. Its state is ordered after its
@@ -121,6 +131,17 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_backup_service_pb2.ReadContentsResponse], _abc.AsyncIterator[_backup_service_pb2.ReadContentsResponse]]:
         """Streams the content hash of every message that an account has now, in order of message number,
         without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
+        """
+
+    @_abc_1.abstractmethod
+    def RenewStoreToken(
+        self,
+        request: _backup_service_pb2.RenewStoreTokenRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_service_pb2.RenewStoreTokenResponse, _abc.Awaitable[_backup_service_pb2.RenewStoreTokenResponse]]:
+        """Reports whether the node knows the token of a backup store, and records the next one in its
+        data directory. A copy of the cluster does not know the tokens that were issued after it was
+        made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

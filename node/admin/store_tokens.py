@@ -1,0 +1,46 @@
+"""Remembers the recent tokens of the backup stores to which this node's cluster has written."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from pathlib import Path
+
+from mailraft.common import private_files
+from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.wire import errors
+
+FILE_NAME = "backup-tokens.json"
+# Several tokens are kept, because a backup may fail or be slow to write its token to the store.
+STORES_MAX, TOKENS_MAX = 64, 64
+_TOKEN = re.compile("[0-9a-f]{32}")
+
+
+class StoreTokens:
+    """The tokens in a node's data directory, by the ID of their store."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path, self._mutex = directory / FILE_NAME, threading.Lock()
+
+    def renew(self, request: pb.RenewStoreTokenRequest) -> pb.RenewStoreTokenResponse:
+        """Record a new token durably. This method blocks. Raises BadFieldError or OSError."""
+        if not (_TOKEN.fullmatch(request.store_id) and _TOKEN.fullmatch(request.new_token)):
+            raise errors.BadFieldError("store_id and new_token must have 32 hexadecimal digits")
+        with self._mutex:
+            stores = self._load()
+            tokens = stores.pop(request.store_id, [])
+            # The current token must outlast any number of renewals that never reach the store.
+            tokens.sort(key=lambda each: each == request.current_token)
+            stores[request.store_id] = [*tokens, request.new_token][-TOKENS_MAX:]
+            recent = dict(list(stores.items())[-STORES_MAX:])
+            private_files.replace(self._path, json.dumps(recent).encode())
+        return pb.RenewStoreTokenResponse(
+            knows_store=bool(tokens), knows_token=request.current_token in tokens
+        )
+
+    def _load(self) -> dict[str, list[str]]:
+        try:
+            return {name: list(each) for name, each in json.loads(self._path.read_bytes()).items()}
+        except (FileNotFoundError, ValueError, TypeError, AttributeError):
+            return {}  # The other nodes identify the cluster, as they do after the loss of a disk.
