@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -28,15 +29,15 @@ async def test_runbook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             await first.move_all()
         ignored = shutil.ignore_patterns("run.json", "lock")
         shutil.copytree(tmp_path / "original", tmp_path / "copy", ignore=ignored)
-        async with (
-            LocalCluster(tmp_path / "original", options) as original,
-            LocalCluster(tmp_path / "copy", options) as copied,
-        ):
+        async with AsyncExitStack() as stack:
             sites = []
-            for cluster, name in ((original, "a"), (copied, "b")):
-                (tmp_path / name).mkdir()
+            # The copy chooses other ports only if those of the original are in use.
+            for name in ("original", "copy"):
+                cluster = await stack.enter_async_context(LocalCluster(tmp_path / name, options))
                 await cluster.wait_ready()
-                sites.append(RunbookSite(cluster, tmp_path / name))
+                (tmp_path / f"{name}-site").mkdir()
+                sites.append(RunbookSite(cluster, tmp_path / f"{name}-site"))
+            original, copied = (each.cluster for each in sites)
             for site in sites:
                 await site.wait_for_alarm("cold-shared/1")
             failing = {"mailraft cold status": 1}
