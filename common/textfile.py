@@ -14,8 +14,9 @@ def read(path: Path) -> str:
     if b"\0" in data:
         raise ValueError("is UTF-16 or binary: save it as UTF-8")
     try:
-        data.decode()
+        text = data.decode()
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ValueError(f"is not UTF-8 (line {line}): save it as UTF-8") from None
-    return path.read_text("utf-8-sig")
+    # The file may be a pipe, which can be read only once.
+    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
