@@ -10,6 +10,7 @@ to another address. Trust depends on the signing authority, not on host names.
 
 from __future__ import annotations
 
+import codecs
 import ipaddress
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -171,8 +172,11 @@ class Credentials:
         return grpc.ssl_server_certificate_configuration([(key, certificate)], authority)
 
     def _read(self) -> tuple[bytes, bytes, bytes]:
-        authority, certificate, key = self.paths()
-        return authority.read_bytes(), certificate.read_bytes(), key.read_bytes()
+        # Unlike OpenSSL, the TLS library of gRPC does not skip a byte order mark.
+        authority, certificate, key = (
+            each.read_bytes().removeprefix(codecs.BOM_UTF8) for each in self.paths()
+        )
+        return authority, certificate, key
 
     def paths(self) -> tuple[Path, Path, Path]:
         """Return the paths of the CA certificate, this identity's certificate and its private

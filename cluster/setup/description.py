@@ -230,7 +230,11 @@ def _require_postfix_parameter(key: str) -> None:
     """Reject a key of mailraft that was appended to the file, and so became part of `[postfix]`."""
     if key in Description.model_fields:
         raise ValueError(MISPLACED_KEY)
-    tables = {"hosts.NAME": HostDescription, "backup": BackupDescription, **_PROCESS_TABLES}
+    tables: dict[str, type[BaseModel]] = {
+        "hosts.NAME": HostDescription,
+        "backup": BackupDescription,
+        **_PROCESS_TABLES,
+    }
     for table, kind in tables.items():
         if key in kind.model_fields and key != "recipient_delimiter":
             raise ValueError(f"is not a parameter of Postfix; move it into the table [{table}]")

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import io
 import json
+from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import pytest
 
 from mailraft.cluster.cli.password_input import read_password_line
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process import compose, settings
 from mailraft.cluster.process.settings.fields import read_secret
 from mailraft.migrate.sources.imap_login import obtain_secret
 from mailraft.objects.encryption import EncryptionKey, KeyRing
+from mailraft.wire.credentials import Credentials
+from mailraft.wire.server.access import Role
 
 PHRASE = "a secret of more than thirty-two characters"
 
@@ -37,6 +42,18 @@ def test_a_password_with_a_byte_order_mark_on_standard_input(monkeypatch):
     """A redirected file sets the password that its user will type."""
     monkeypatch.setattr("sys.stdin", io.StringIO(f"\ufeff{PHRASE}\r\n"))
     assert read_password_line() == PHRASE
+
+
+def test_certificates_from_a_windows_editor(tmp_path):
+    """GRPC accepts the cluster's certificates and keys with a byte order mark and CRLF."""
+    authority.ensure(tmp_path, [("mail", Role.NODE)])
+    for path in tmp_path.iterdir():
+        path.write_text(path.read_text(), "utf-8-sig", newline="\r\n")
+    credentials = Credentials(tmp_path, "mail").to_server_credentials()
+    server = grpc.server(ThreadPoolExecutor(1))
+    assert server.add_secure_port("127.0.0.1:0", credentials)
+    server.start()
+    server.stop(None).wait()
 
 
 def test_a_key_file_from_a_windows_editor():
