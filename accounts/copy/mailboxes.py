@@ -198,10 +198,12 @@ class MailboxPlanner:
 
     def _plan_update(self, original: Mailbox, copy: Mailbox) -> None:
         place = self._get_parent_id(original), original.name, original.role
+        # The floor rises with the clock, which is no reason to change a value that has a lead.
+        has_lead = copy.uid_validity > self._plan.uid_validity_floor - UID_VALIDITY_LEAD // 2
         if place != (copy.parent_id, copy.name, copy.role):
             self._plan.write.append(original)
         elif not _has_same_properties(original, copy) or (
-            copy.uid_validity <= original.uid_validity and _needs_uid_validity(self._plan, copy)
+            not has_lead and _needs_uid_validity(self._plan, copy)
         ):
             self._plan.write.append(original)
             self._plan.in_place.add(original.id)

@@ -48,6 +48,7 @@ async def check_equal(client):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_changes_and_kills(client, monkeypatch, seed):
     """Whenever the source is still in the returned state, the target equals it."""
@@ -120,6 +121,22 @@ async def test_reused_and_swapped_names(client):
         await client.update_mailbox("old", second.id, name="A")
         await mirror.catch_up()
     await check_equal(client)
+
+
+async def test_uid_validities_stay_apart_after_a_kill(client):
+    """A copy that a killed run has just created cannot share a value with a later original."""
+    work = await client.create_mailbox("old", "Work")
+    await client.update_mailbox("new", "INBOX", uid_validity=work.uid_validity + 5)
+
+    async def kill(request):
+        if type(request).__name__ == "CreateMailboxRequest":
+            raise Killed
+
+    with await open_mirror(client) as mirror, pytest.raises(Killed), intercept_calls(None, kill):
+        await mirror.catch_up()
+    with await open_mirror(client) as mirror:
+        await mirror.catch_up()
+    assert (await client.find_mailbox("new", "Work")).uid_validity > work.uid_validity + 1_000
 
 
 async def test_each_mailbox_keeps_its_order(client):

@@ -182,6 +182,7 @@ async def test_a_killed_restore_completes_the_passwords(client, back_up):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_accounts_and_kills(client, back_up, monkeypatch, seed):
     """Repeated restores converge on the backup, and in a new account also on its order."""
