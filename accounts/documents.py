@@ -39,7 +39,7 @@ class Treatment(enum.Enum):
     COPY = enum.auto()
     # The data is written where the target has none, and is never replaced or removed.
     ADD = enum.auto()
-    # The data refers to UIDs or blob ids, and is written anew for those of the target.
+    # The data refers to UIDs or blob ids, and is written again for those of the target.
     TRANSLATE = enum.auto()
     # The data is pending work, which becomes due in the target once the source is deleted.
     HAND_OVER = enum.auto()
@@ -100,16 +100,6 @@ def get_kind(name: str) -> DataKind:
 def is_portable(name: str) -> bool:
     """Return whether an export writes a document as it is, and an import accepts it."""
     return get_kind(name).migrate is Treatment.COPY
-
-
-def is_uidl_document(name: str) -> bool:
-    """Return whether a document holds POP3 UIDLs, which refer to the UIDs of their own account."""
-    return get_kind(name) is UIDLS
-
-
-def is_learning_document(name: str) -> bool:
-    """Return whether a document belongs to spam learning, whose lessons refer to blob ids."""
-    return get_kind(name) is LESSONS
 
 
 def is_queued_mail(name: str) -> bool:

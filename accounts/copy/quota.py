@@ -1,4 +1,4 @@
-"""Makes room for one append in a cluster that is too old to ignore a quota on request.
+"""Raises a quota for one append, in a cluster that is too old to ignore it on request.
 
 The quota is raised only by what the append needs, so a killed process leaves no account unlimited.
 The same update saves the original quota in an attribute, from which the next run puts it back.
@@ -25,7 +25,7 @@ async def raise_quota(
 ) -> AsyncIterator[None]:
     """Raise the quota of an account while the context is active, so that new messages fit."""
 
-    def make_room(account: account_pb2.Account) -> None:
+    def raise_limits(account: account_pb2.Account) -> None:
         put_back_quota(account)
         quota, usage = account.quota, account.usage
         original = f"{quota.max_bytes} {quota.max_messages}"
@@ -36,7 +36,7 @@ async def raise_quota(
         account.attributes[ATTRIBUTE] = f"{original} {quota.max_bytes} {quota.max_messages}"
 
     try:
-        await update_account_record(client, account_id, make_room)
+        await update_account_record(client, account_id, raise_limits)
         yield
     finally:
         await reset_quota(client, account_id)

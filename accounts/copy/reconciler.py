@@ -38,7 +38,7 @@ _CONFLICTS = (
     errors.MailboxNotFoundError,
     errors.MailboxRoleExistsError,
     errors.MessageNotFoundError,
-    # Mail has arrived in the room that was made for an append, below feature level 5.
+    # New mail has used up the quota that was raised for an append, below feature level 5.
     errors.OverQuotaError,
 )
 
