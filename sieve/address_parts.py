@@ -8,7 +8,7 @@ from typing import Final
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Tag
 from mailraft.sieve.message_header import Address
-from mailraft.sieve.runtime import Runtime
+from mailraft.sieve.runtime import SieveRuntime
 
 _GROUP: Final = "address part"
 ADDRESS_PART_TAGS: Final = (
@@ -26,7 +26,9 @@ def choose_address_part(call: Call) -> str:
     return ":all" if call.has(":count") else call.choice(_GROUP, ":all")
 
 
-def extract_address_parts(runtime: Runtime, part: str, addresses: Iterable[Address]) -> list[str]:
+def extract_address_parts(
+    runtime: SieveRuntime, part: str, addresses: Iterable[Address]
+) -> list[str]:
     """Return one part of each address that has it. Every part of an empty address is empty."""
     extract = _EXTRACTORS[part]
     delimiters = runtime.context.settings.recipient_delimiter

@@ -12,7 +12,7 @@ from mailraft.sieve.flags import FLAGS_TAG, compile_stored_flags
 from mailraft.sieve.header_tests import HEADER_TESTS
 from mailraft.sieve.runtime import (
     Condition,
-    Runtime,
+    SieveRuntime,
     Statement,
     StopExecution,
     always_false,
@@ -22,11 +22,11 @@ from mailraft.sieve.runtime import (
 COPY_TAG: Final = Tag(":copy", capability="copy")
 
 
-def _stop(_runtime: Runtime) -> None:
+def _stop(_runtime: SieveRuntime) -> None:
     raise StopExecution
 
 
-def _discard(runtime: Runtime) -> None:
+def _discard(runtime: SieveRuntime) -> None:
     runtime.actions.discard()
 
 
@@ -39,7 +39,7 @@ def _compile_redirect(call: Call) -> Statement:
     get_address = call.string("address").map(normalize_outgoing_address).get
     cancels_keep = not call.has(COPY_TAG.name)
 
-    def redirect(runtime: Runtime) -> None:
+    def redirect(runtime: SieveRuntime) -> None:
         action = Redirect(get_address(runtime), runtime.snapshot_header())
         runtime.actions.add(action, cancels_keep=cancels_keep)
 
@@ -68,7 +68,7 @@ def _compile_test_list(call: Call) -> Condition:
         return tests[0] if tests else neutral
     steps = len(tests)
 
-    def evaluate(runtime: Runtime) -> bool:
+    def evaluate(runtime: SieveRuntime) -> bool:
         runtime.steps += steps
         for test in tests:
             if test(runtime) == is_anyof:

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from mailraft.sieve.literal_search import LITERAL_MAX_CHARS, find_literals, is_satisfied
 from mailraft.sieve.match_types import Comparison
-from mailraft.sieve.runtime import CHARS_PER_STEP, Runtime
+from mailraft.sieve.runtime import CHARS_PER_STEP, SieveRuntime
 
 # This limit bounds the memory of each of the two caches of a run to about 16 million characters.
 _CACHE_MAX_STEPS: Final = 32 * 1024
 _CACHE_ENTRIES_MAX: Final = 256
 _SEPARATOR: Final = "\0"
 
-Loader = Callable[[Runtime], Sequence[str]]
+Loader = Callable[[SieveRuntime], Sequence[str]]
 
 
 def weigh(comparison: Comparison, text: str) -> int:
@@ -41,7 +41,7 @@ class ValueSource:
         self.key_lists.setdefault(comparison, []).extend(keys)
         self.key_count += len(keys)
 
-    def get_values(self, runtime: Runtime, comparison: Comparison) -> ComparedValues:
+    def get_values(self, runtime: SieveRuntime, comparison: Comparison) -> ComparedValues:
         """Return the values for the current message, which are cached."""
         cache = runtime.body_cache
         if not self.reads_body:
@@ -61,7 +61,9 @@ class ComparedValues:
 
     __slots__ = ("_folded_set", "_found", "_searched", "_sources", "folded", "steps", "values")
 
-    def __init__(self, runtime: Runtime, comparison: Comparison, values: Iterable[str]) -> None:
+    def __init__(
+        self, runtime: SieveRuntime, comparison: Comparison, values: Iterable[str]
+    ) -> None:
         self.values: list[str] = []
         self.folded: list[str] = []
         steps = 0
@@ -76,7 +78,7 @@ class ComparedValues:
         self._searched: set[str] = set()
         self._found: set[str] = set()
 
-    def has_any(self, runtime: Runtime, folded_keys: frozenset[str]) -> bool:
+    def has_any(self, runtime: SieveRuntime, folded_keys: frozenset[str]) -> bool:
         """Return whether a value equals a key."""
         if self._folded_set is None:
             self._folded_set = frozenset(self.folded)
@@ -85,7 +87,7 @@ class ComparedValues:
 
     def select_keys(
         self,
-        runtime: Runtime,
+        runtime: SieveRuntime,
         comparison: Comparison,
         keys: Sequence[Any],
         source: ValueSource | None,

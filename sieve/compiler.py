@@ -13,8 +13,8 @@ from mailraft.sieve.inclusions import Include
 from mailraft.sieve.limits import COMPILE_ERRORS_MAX, DEFAULT_LIMITS, Limits
 from mailraft.sieve.runtime import (
     Condition,
-    Runtime,
     Script,
+    SieveRuntime,
     Statement,
     always_false,
     always_true,
@@ -215,12 +215,14 @@ class Compiler:
                 cause = f"the extension {quote(capability)} is not supported"
                 self._add_error(call.error(cause, "capabilities"), call.position)
 
-    def _defer(self, error: UnknownNameError, position: Position) -> Callable[[Runtime], NoReturn]:
+    def _defer(
+        self, error: UnknownNameError, position: Position
+    ) -> Callable[[SieveRuntime], NoReturn]:
         if not self.defers_unknown_names:
             raise error
         cause = error.cause
 
-        def fail(_runtime: Runtime) -> NoReturn:
+        def fail(_runtime: SieveRuntime) -> NoReturn:
             raise ScriptError(cause, position)
 
         return fail
@@ -250,7 +252,7 @@ class _Block:
     def __init__(self, instructions: tuple[_Instruction, ...], script_name: str) -> None:
         self._instructions, self._script_name = instructions, script_name
 
-    def __call__(self, runtime: Runtime) -> None:
+    def __call__(self, runtime: SieveRuntime) -> None:
         # A block is one flat loop, so that a rule which does not match needs no call of its own.
         skipped = line = column = 0
         try:

@@ -1,8 +1,8 @@
 """The declarations with which the base language and its extensions define commands and tests.
 
 A definition states its signature, which the compiler checks, and a function that turns a checked
-`Call` into a closure. The closure receives the `Runtime` and must keep no state of its own, because
-a compiled script is shared between deliveries and threads.
+`Call` into a closure. The closure receives the `SieveRuntime` and must keep no state of its own,
+because a compiled script is shared between deliveries and threads.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
     from mailraft.sieve.call import Call
-    from mailraft.sieve.runtime import Condition, Runtime, Statement
+    from mailraft.sieve.runtime import Condition, SieveRuntime, Statement
 
 _Closure = TypeVar("_Closure")
 
@@ -90,6 +90,6 @@ class Extension:
     replaced_by: str = ""
     # Read-only variable namespaces (RFC 5229 section 3). Each function receives the rest of the
     # variable's name at compile time, and returns the closure that reads the variable.
-    namespaces: Mapping[str, Callable[[str], Callable[[Runtime], str]]] = field(
+    namespaces: Mapping[str, Callable[[str], Callable[[SieveRuntime], str]]] = field(
         default_factory=dict
     )

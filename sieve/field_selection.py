@@ -13,7 +13,7 @@ from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Kind, Tag
 from mailraft.sieve.message_header import Header, decode_field_value
 from mailraft.sieve.part_loops import get_current_parts
-from mailraft.sieve.runtime import Runtime
+from mailraft.sieve.runtime import SieveRuntime
 
 INDEX_TAGS: Final = (
     Tag(":index", Kind.NUMBER, capability="index"),
@@ -56,7 +56,7 @@ class FieldSelection:
                 raise call.error(f"the {tag} tag cannot be specified without the :mime tag", tag)
         self.is_default = not (self._is_mime or call.has(":index"))
 
-    def list_headers(self, runtime: Runtime) -> list[Header]:
+    def list_headers(self, runtime: SieveRuntime) -> list[Header]:
         """Return the header of the message, or the headers of the parts that `:mime` selects."""
         message = runtime.message
         current_parts = get_current_parts(runtime) if self._is_mime else []
@@ -70,7 +70,10 @@ class FieldSelection:
         return [message.header if part is root else part.header for part in parts]
 
     def load(
-        self, runtime: Runtime, names: Sequence[str], parse: Callable[[str, str], Sequence[str]]
+        self,
+        runtime: SieveRuntime,
+        names: Sequence[str],
+        parse: Callable[[str, str], Sequence[str]],
     ) -> list[str]:
         """Return the values that `parse` finds, given the name and raw value of each field."""
         fields: list[tuple[str, str]] = []
@@ -80,7 +83,7 @@ class FieldSelection:
                 fields += [(name, value) for value in header.get_raw_values(name)]
         return [value for field in fields[self._index] for value in parse(*field)]
 
-    def load_header_values(self, runtime: Runtime, names: Sequence[str]) -> list[str]:
+    def load_header_values(self, runtime: SieveRuntime, names: Sequence[str]) -> list[str]:
         """Return the values that the `header` test compares. The names must be in lower case."""
         parameter_names = [name.lower() for name in self._parameter_names.get(runtime)]
 

@@ -9,7 +9,7 @@ from typing import Final
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Kind, Tag
 from mailraft.sieve.errors import quote
-from mailraft.sieve.runtime import Runtime
+from mailraft.sieve.runtime import SieveRuntime
 
 FLAGS_TAG: Final = Tag(
     ":flags", Kind.STRING_LIST, capability="imap4flags", deprecated_capability="imapflags"
@@ -38,7 +38,7 @@ def parse_flags(texts: Iterable[str]) -> tuple[str, ...]:
     return tuple(flags.values())
 
 
-def compile_flags(call: Call, name: str) -> Callable[[Runtime], tuple[str, ...]]:
+def compile_flags(call: Call, name: str) -> Callable[[SieveRuntime], tuple[str, ...]]:
     """Compile an argument that is a list of flags, with a warning for each invalid constant one."""
     texts = call.strings(name)
     if texts.constant is not None:
@@ -47,7 +47,7 @@ def compile_flags(call: Call, name: str) -> Callable[[Runtime], tuple[str, ...]]
                 call.warn(f"{quote(word)} is not a valid IMAP flag, so it is ignored", name)
     constant = None if texts.constant is None else parse_flags(texts.constant)
 
-    def get_flags(runtime: Runtime) -> tuple[str, ...]:
+    def get_flags(runtime: SieveRuntime) -> tuple[str, ...]:
         if constant is not None:
             runtime.charge(len(constant))
             return constant
@@ -58,7 +58,7 @@ def compile_flags(call: Call, name: str) -> Callable[[Runtime], tuple[str, ...]]
     return get_flags
 
 
-def compile_stored_flags(call: Call) -> Callable[[Runtime], tuple[str, ...]]:
+def compile_stored_flags(call: Call) -> Callable[[SieveRuntime], tuple[str, ...]]:
     """Compile the flags of `keep` or `fileinto`, which default to the internal variable."""
     if not call.has(FLAGS_TAG.name):
         return get_default_flags
@@ -66,7 +66,7 @@ def compile_stored_flags(call: Call) -> Callable[[Runtime], tuple[str, ...]]:
     return lambda runtime: _canonicalize(get_flags(runtime))
 
 
-def get_default_flags(runtime: Runtime) -> tuple[str, ...]:
+def get_default_flags(runtime: SieveRuntime) -> tuple[str, ...]:
     """Return the flags of the internal variable in the form that a Store has."""
     if not runtime.flags:
         return ()

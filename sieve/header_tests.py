@@ -22,7 +22,7 @@ from mailraft.sieve.field_selection import (
 )
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
 from mailraft.sieve.message_header import parse_address_field
-from mailraft.sieve.runtime import Condition, Runtime
+from mailraft.sieve.runtime import Condition, SieveRuntime
 from mailraft.sieve.values import Value
 
 _NAMES: Final = Parameter("header names", Kind.STRING_LIST)
@@ -42,7 +42,7 @@ def _compile_header(call: Call) -> Condition:
     if not selection.is_default:
         return _compile_selective_test(call, selection.load_header_values)
 
-    def load(runtime: Runtime, name: str) -> Sequence[str]:
+    def load(runtime: SieveRuntime, name: str) -> Sequence[str]:
         return runtime.message.header.get_values(name)
 
     return _compile_field_test(call, "header", load)
@@ -58,7 +58,7 @@ def _compile_address(call: Call) -> Condition:
     part = choose_address_part(call)
     selection = FieldSelection(call)
 
-    def load_selected(runtime: Runtime, names: Sequence[str]) -> list[str]:
+    def load_selected(runtime: SieveRuntime, names: Sequence[str]) -> list[str]:
         def parse(_name: str, raw_value: str) -> list[str]:
             return extract_address_parts(runtime, part, parse_address_field(raw_value))
 
@@ -67,7 +67,7 @@ def _compile_address(call: Call) -> Condition:
     if not selection.is_default:
         return _compile_selective_test(call, load_selected)
 
-    def load(runtime: Runtime, name: str) -> Sequence[str]:
+    def load(runtime: SieveRuntime, name: str) -> Sequence[str]:
         return extract_address_parts(runtime, part, runtime.message.header.get_addresses(name))
 
     return _compile_field_test(call, f"address {part}", load)
@@ -77,12 +77,12 @@ def _compile_exists(call: Call) -> Condition:
     get_names = _compile_names(call).get
     selection = FieldSelection(call)
 
-    def exists_in_parts(runtime: Runtime) -> bool:
+    def exists_in_parts(runtime: SieveRuntime) -> bool:
         names, headers = get_names(runtime), selection.list_headers(runtime)
         runtime.charge(len(names) * len(headers))
         return all(any(header.has_field(name) for header in headers) for name in names)
 
-    def exists(runtime: Runtime) -> bool:
+    def exists(runtime: SieveRuntime) -> bool:
         names = get_names(runtime)
         runtime.charge(len(names))
         return all(map(runtime.message.header.has_field, names))
@@ -91,7 +91,7 @@ def _compile_exists(call: Call) -> Condition:
 
 
 def _compile_selective_test(
-    call: Call, load: Callable[[Runtime, Sequence[str]], Sequence[str]]
+    call: Call, load: Callable[[SieveRuntime, Sequence[str]], Sequence[str]]
 ) -> Condition:
     # The values are not cached, because they can depend on the current part of a loop.
     get_names = _compile_names(call).get
@@ -100,12 +100,12 @@ def _compile_selective_test(
 
 
 def _compile_field_test(
-    call: Call, source: str, load_field: Callable[[Runtime, str], Sequence[str]]
+    call: Call, source: str, load_field: Callable[[SieveRuntime, str], Sequence[str]]
 ) -> Condition:
     names = _compile_names(call)
     matcher = Matcher(call)
 
-    def load(runtime: Runtime) -> list[str]:
+    def load(runtime: SieveRuntime) -> list[str]:
         values: list[str] = []
         for name in names.get(runtime):
             field_values = load_field(runtime, name)

@@ -15,7 +15,7 @@ from mailraft.sieve.flags import get_default_flags
 from mailraft.sieve.limits import DEFAULT_LIMITS, Limits
 from mailraft.sieve.message import Message
 from mailraft.sieve.parser import parse
-from mailraft.sieve.runtime import Runtime, Script
+from mailraft.sieve.runtime import Script, SieveRuntime
 from mailraft.sieve.text import from_octets, to_octets
 
 
@@ -65,7 +65,7 @@ def run(scripts: Iterable[Script], message: Message, context: Context) -> Result
 
     This function changes none of its arguments, and passes on any exception of a lookup.
     """
-    runtime = Runtime(message, context)
+    runtime = SieveRuntime(message, context)
     for script in scripts:
         try:
             runtime.execute(script)

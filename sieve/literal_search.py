@@ -10,7 +10,7 @@ from typing import Final
 
 import re2
 
-from mailraft.sieve.runtime import CHARS_PER_STEP, Runtime
+from mailraft.sieve.runtime import CHARS_PER_STEP, SieveRuntime
 
 # A key can match only if the text contains at least one literal of each of its clauses.
 Clauses = tuple[tuple[str, ...], ...]
@@ -23,7 +23,7 @@ _WINDOW_CHARS: Final = 64 * 1024  # The CPU limit is checked between two windows
 _STEPS_PER_LITERAL: Final = 4
 
 
-def find_literals(runtime: Runtime, text: str, literals: Iterable[str]) -> set[str]:
+def find_literals(runtime: SieveRuntime, text: str, literals: Iterable[str]) -> set[str]:
     """Return the literals that occur in a text. None may be longer than LITERAL_MAX_CHARS."""
     runtime.context.before_slow_operation()
     found: set[str] = set()
@@ -50,7 +50,7 @@ def is_satisfied(clauses: Clauses, haystack: str | Collection[str]) -> bool:
     return True
 
 
-def _find_group(runtime: Runtime, text: str, literals: list[str]) -> set[str]:
+def _find_group(runtime: SieveRuntime, text: str, literals: list[str]) -> set[str]:
     options = re2.Options()
     options.encoding = re2.Options.Encoding.LATIN1
     options.max_mem = _AUTOMATON_MAX_BYTES

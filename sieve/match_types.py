@@ -14,12 +14,12 @@ from mailraft.sieve.comparators import ASCII_CASEMAP, Characters, Comparator
 from mailraft.sieve.limits import MATCH_VARIABLE_MAX_INDEX
 from mailraft.sieve.literal_search import LITERAL_MAX_CHARS, Clauses, is_satisfied
 from mailraft.sieve.posix_regex import compile_regex
-from mailraft.sieve.runtime import Runtime
+from mailraft.sieve.runtime import SieveRuntime
 from mailraft.sieve.wildcards import WildcardPattern
 
 # A predicate receives prepared keys, the values and their canonical forms, and returns whether any
 # value matches a key. The loops are written out, because a generator would double their cost.
-Predicate = Callable[[Runtime, Sequence[Any], Sequence[str], Sequence[str]], bool]
+Predicate = Callable[[SieveRuntime, Sequence[Any], Sequence[str], Sequence[str]], bool]
 
 RELATIONS: Final[Mapping[str, Callable[[str, str], bool]]] = {
     "gt": operator.gt,
@@ -64,7 +64,7 @@ def get_comparison(
     compare = RELATIONS[relation or "eq"]
 
     def relates(
-        _runtime: Runtime, keys: Sequence[str], _values: Sequence[str], folded: Sequence[str]
+        _runtime: SieveRuntime, keys: Sequence[str], _values: Sequence[str], folded: Sequence[str]
     ) -> bool:
         return any(compare(value, key) for value in folded for key in keys)
 
@@ -72,7 +72,7 @@ def get_comparison(
 
 
 def _contains(
-    _runtime: Runtime, keys: Sequence[str], _values: Sequence[str], folded: Sequence[str]
+    _runtime: SieveRuntime, keys: Sequence[str], _values: Sequence[str], folded: Sequence[str]
 ) -> bool:
     for value in folded:
         for key in keys:
@@ -87,7 +87,7 @@ def _list_substring_clauses(key: str) -> Clauses:
 
 def _define_matches(comparator: Comparator, characters: Characters, captures: bool) -> Comparison:
     def matches(
-        runtime: Runtime,
+        runtime: SieveRuntime,
         patterns: Sequence[WildcardPattern],
         values: Sequence[str],
         folded_values: Sequence[str],
@@ -121,7 +121,7 @@ def _define_regex(comparator: Comparator, captures: bool) -> Comparison:
     ignores_case = comparator is ASCII_CASEMAP
 
     def search(
-        runtime: Runtime,
+        runtime: SieveRuntime,
         keys: Sequence[tuple[str, Clauses]],
         values: Sequence[str],
         folded_values: Sequence[str],

@@ -13,7 +13,7 @@ from mailraft.sieve.errors import LimitExceededError, UnknownNameError, quote
 from mailraft.sieve.limits import REGEX_INSTRUCTIONS_MAX, WILDCARDS_MAX
 from mailraft.sieve.match_types import RELATIONS, get_comparison
 from mailraft.sieve.posix_regex import compile_regex
-from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, Runtime
+from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, SieveRuntime
 from mailraft.sieve.values import Value
 
 MATCH_TYPE: Final = "match type"
@@ -69,7 +69,7 @@ class Matcher:
         # These are a frozenset for `:is`, and otherwise a tuple of what the comparison prepares.
         self._constant_keys: Any = self._compile_keys(call, keys.constant or ())
 
-    def test(self, runtime: Runtime, values: Iterable[str]) -> bool:
+    def test(self, runtime: SieveRuntime, values: Iterable[str]) -> bool:
         """Return whether any value matches, or for `:count` whether the number of values does."""
         if self.is_count:
             count = sum(1 for _ in values)
@@ -94,11 +94,11 @@ class Matcher:
             source.add_keys(self._comparison, self._constant_keys)
         return self._test_cached
 
-    def _test_cached(self, runtime: Runtime) -> bool:
+    def _test_cached(self, runtime: SieveRuntime) -> bool:
         assert self._source is not None
         return self._compare(runtime, self._source.get_values(runtime, self._comparison))
 
-    def _compare(self, runtime: Runtime, values: ComparedValues) -> bool:
+    def _compare(self, runtime: SieveRuntime, values: ComparedValues) -> bool:
         comparison, keys = self._comparison, self._constant_keys
         if self._variable_keys is not None:
             keys = self._expand_keys(runtime, self._variable_keys.get(runtime))
@@ -141,7 +141,7 @@ class Matcher:
             prepared.append(self._comparison.prepare(key))
         return frozenset(prepared) if self._comparison.match_type == ":is" else tuple(prepared)
 
-    def _expand_keys(self, runtime: Runtime, keys: tuple[str, ...]) -> Any:
+    def _expand_keys(self, runtime: SieveRuntime, keys: tuple[str, ...]) -> Any:
         comparison = self._comparison
         is_pattern = comparison.match_type in (":matches", ":regex")
         runtime.charge(sum(len(key) if is_pattern else weigh(comparison, key) for key in keys))

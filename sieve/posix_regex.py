@@ -18,7 +18,7 @@ import re2
 from mailraft.sieve.errors import LimitExceededError, ScriptError, quote
 from mailraft.sieve.limits import MATCH_VARIABLE_MAX_INDEX
 from mailraft.sieve.regex_analysis import RUN_CHARS, analyze_regex
-from mailraft.sieve.runtime import Runtime
+from mailraft.sieve.runtime import SieveRuntime
 from mailraft.sieve.text import from_octets, to_octets
 
 _PATTERN_MAX_CHARS: Final = 32 * 1024
@@ -88,7 +88,7 @@ class Regex:
             self.instructions - self._traits.literal_chars * 3 // 4, self.instructions // 4, 1
         )
 
-    def is_found(self, text: str, runtime: Runtime) -> bool:
+    def is_found(self, text: str, runtime: SieveRuntime) -> bool:
         """Return whether the expression matches any part of a text."""
         regex = self
         if len(text) * self._visits_per_octet > _WINDOW_VISITS:
@@ -96,7 +96,7 @@ class Regex:
             regex = compile_regex(core, self._ignores_case, runtime)
         return regex._find(_hide_octets(text).encode(), runtime) is not None
 
-    def search(self, text: str, runtime: Runtime) -> list[str] | None:
+    def search(self, text: str, runtime: SieveRuntime) -> list[str] | None:
         """Return the leftmost longest match and its groups, or None if there is no match."""
         match = self._find(_hide_octets(text).encode(), runtime)
         if match is None:
@@ -104,7 +104,7 @@ class Regex:
         groups = range(min(self._program.groups, MATCH_VARIABLE_MAX_INDEX) + 1)
         return [_restore_octets((match[group] or b"").decode()) for group in groups]
 
-    def _find(self, subject: bytes, runtime: Runtime) -> Any:
+    def _find(self, subject: bytes, runtime: SieveRuntime) -> Any:
         """Return the leftmost longest match as an object of RE2, or None."""
         match_bytes = None
         if len(subject) * self._visits_per_octet > _WINDOW_VISITS:
@@ -120,7 +120,7 @@ class Regex:
                 return match
         return None
 
-    def _bound_match(self, subject: bytes, runtime: Runtime) -> int | None:
+    def _bound_match(self, subject: bytes, runtime: SieveRuntime) -> int | None:
         """Return a length that no match in a text reaches, if that is much less than the text."""
         max_bytes = self._traits.max_chars * (1 if subject.isascii() else _HIDDEN_OCTET_BYTES)
         if max_bytes > len(subject) // 4:
@@ -137,7 +137,7 @@ class Regex:
         return int(max_bytes) + 2  # An assertion examines one more octet at each end.
 
     def _select_windows(
-        self, subject: bytes, match_bytes: int, runtime: Runtime
+        self, subject: bytes, match_bytes: int, runtime: SieveRuntime
     ) -> Iterator[tuple[int, int]]:
         """Yield the overlapping ranges of a text that may contain a match."""
         # The cached program has too little memory for the DFA of a long list of words.
@@ -150,7 +150,7 @@ class Regex:
             if automaton.Match(subject[max(start - 1, 0) : end + 1]):
                 yield start, end
 
-    def _compile_automaton(self, translated: str, runtime: Runtime) -> Any:
+    def _compile_automaton(self, translated: str, runtime: SieveRuntime) -> Any:
         """Return an uncached DFA for one search, which tells only whether there is a match."""
         runtime.charge(_STEPS_PER_COMPILATION)
         options = _build_options(self._ignores_case, _WINDOW_PROGRAM_MAX_BYTES)
@@ -165,14 +165,14 @@ class Regex:
             raise LimitExceededError("the regular expression is too complex for a text this long")
         return visits
 
-    def _charge(self, size_bytes: int, runtime: Runtime) -> None:
+    def _charge(self, size_bytes: int, runtime: SieveRuntime) -> None:
         visits = self._check_visits(size_bytes)
         runtime.charge(4 + size_bytes // _OCTETS_PER_STEP + visits // _VISITS_PER_STEP)
         if visits > _FAST_VISITS_MAX:
             runtime.context.before_slow_operation()
 
 
-def compile_regex(pattern: str, ignores_case: bool, runtime: Runtime | None = None) -> Regex:
+def compile_regex(pattern: str, ignores_case: bool, runtime: SieveRuntime | None = None) -> Regex:
     """Return a compiled expression from a cache, which bounds the memory of all scripts.
 
     If a running script needs an expression that is not cached, compiling counts against its limits.

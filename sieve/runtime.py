@@ -22,8 +22,8 @@ _STEPS_PER_CLOCK_CHECK: Final = 100
 _STEPS_PER_ACTION: Final = 8
 _SLOW_OPERATION_STEPS: Final = 512
 
-Statement = Callable[["Runtime"], object]  # A compiled command. Its result is ignored.
-Condition = Callable[["Runtime"], bool]  # A compiled test.
+Statement = Callable[["SieveRuntime"], object]  # A compiled command. Its result is ignored.
+Condition = Callable[["SieveRuntime"], bool]  # A compiled test.
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,7 +46,7 @@ class ReturnFromScript(Exception):
     """Ends the current script, as `return` does (RFC 6609 section 3.3)."""
 
 
-class Runtime:
+class SieveRuntime:
     """The state of one sequence of scripts for one message."""
 
     def __init__(self, message: Message, context: Context) -> None:
@@ -127,15 +127,15 @@ class Runtime:
         self._next_check = min(self.steps + _STEPS_PER_CLOCK_CHECK, limits.max_steps)
 
 
-def always_true(_runtime: Runtime) -> bool:
+def always_true(_runtime: SieveRuntime) -> bool:
     """Succeed. The compiler recognizes this function as a constant test."""
     return True
 
 
-def always_false(_runtime: Runtime) -> bool:
+def always_false(_runtime: SieveRuntime) -> bool:
     """Fail. The compiler recognizes this function as a constant test."""
     return False
 
 
-def do_nothing(_runtime: Runtime) -> None:
+def do_nothing(_runtime: SieveRuntime) -> None:
     """Execute a command that has an effect only at compile time."""

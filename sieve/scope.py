@@ -14,7 +14,7 @@ from mailraft.sieve.limits import (
     VARIABLE_NAME_MAX_CHARS,
     VARIABLES_MAX,
 )
-from mailraft.sieve.runtime import CHARS_PER_STEP, Runtime
+from mailraft.sieve.runtime import CHARS_PER_STEP, SieveRuntime
 from mailraft.sieve.text import truncate
 from mailraft.sieve.values import Value
 
@@ -22,7 +22,7 @@ _IDENTIFIER: Final = r"[A-Za-z_][A-Za-z0-9_]*+"
 _NAME: Final = re.compile(rf"[0-9]++|{_IDENTIFIER}(?>(?:\.(?:{_IDENTIFIER}|[0-9]++))*)")
 _REFERENCE: Final = re.compile(rf"\$\{{({_NAME.pattern})\}}")
 
-_Reader = Callable[[Runtime], str]
+_Reader = Callable[[SieveRuntime], str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +32,12 @@ class Variable:
     name: str
     is_global: bool
 
-    def get(self, runtime: Runtime) -> str:
+    def get(self, runtime: SieveRuntime) -> str:
         """Return the current value."""
         variables = runtime.global_variables if self.is_global else runtime.variables
         return variables.get(self.name, "")
 
-    def set(self, runtime: Runtime, value: str) -> None:
+    def set(self, runtime: SieveRuntime, value: str) -> None:
         """Assign a value, which is truncated to the size limit."""
         variables = runtime.global_variables if self.is_global else runtime.variables
         variables[self.name] = truncate(value, runtime.context.limits.max_variable_bytes)
@@ -98,7 +98,7 @@ class Scope:
         ]
         steps = sum(map(len, templates))
 
-        def expand(runtime: Runtime) -> tuple[str, ...]:
+        def expand(runtime: SieveRuntime) -> tuple[str, ...]:
             strings = []
             size = 0
             for template in templates:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
-    from mailraft.sieve.runtime import Runtime
+    from mailraft.sieve.runtime import SieveRuntime
 
 _T = TypeVar("_T")
 _U = TypeVar("_U")
@@ -17,7 +17,7 @@ _U = TypeVar("_U")
 class Value(Generic[_T]):
     """An argument. `get` evaluates it, and `constant` is None unless that is unnecessary."""
 
-    get: Callable[[Runtime], _T]
+    get: Callable[[SieveRuntime], _T]
     constant: _T | None = None
 
     @staticmethod

@@ -7,7 +7,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from mailraft.accounts.queue.entries import PREFIX, Entry, EntryRef, is_claimed, list_shards, now_ms
+from mailraft.accounts.queue.entries import (
+    PREFIX,
+    EntryRef,
+    QueueEntry,
+    is_claimed,
+    list_shards,
+    now_ms,
+)
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, UpdateDocument, errors
 from mailraft.v1 import document_pb2
 
@@ -19,7 +26,7 @@ class ListedEntry:
     """An entry as it was listed. `entry` is None if its document is malformed."""
 
     ref: EntryRef
-    entry: Entry | None
+    entry: QueueEntry | None
     etag: str
     due_ms: int
     is_active: bool
@@ -29,7 +36,7 @@ class ListedEntry:
         """Parse one result of a listing that includes the content."""
         document, entry = due.document, None
         with suppress(ValueError):
-            entry = Entry.decode(document.content)
+            entry = QueueEntry.decode(document.content)
         ref = EntryRef.from_due_document(due)
         return cls(ref, entry, document.etag, document.due_time_ms, is_claimed(document, now_ms()))
 

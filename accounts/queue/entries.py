@@ -58,7 +58,7 @@ class EntryRef(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class QueueEntry:
     """The content of an entry document.
 
     `attributes` belong to the handler. `nonce` distinguishes entries that had the same name at
@@ -79,7 +79,7 @@ class Entry:
         return json.dumps(asdict(self), separators=(",", ":")).encode()
 
     @classmethod
-    def decode(cls, content: bytes) -> Entry:
+    def decode(cls, content: bytes) -> QueueEntry:
         """Parse an entry, and ignore unknown members. Raises ValueError if it is malformed."""
         try:
             members = json.loads(content)
@@ -104,7 +104,7 @@ def is_claimed(document: document_pb2.Document, time_ms: int) -> bool:
     if not document.name.startswith(PREFIX) or document.due_time_ms <= time_ms:
         return False
     try:
-        return bool(Entry.decode(document.content).claim)
+        return bool(QueueEntry.decode(document.content).claim)
     except ValueError:
         return False
 
@@ -124,7 +124,7 @@ def build_entry(
     """
     time_ms = now_ms()
     chunks = -(-size_bytes // CHUNK_BYTES)
-    entry = Entry(time_ms, generate_id(), dict(attributes), size_bytes, chunks)
+    entry = QueueEntry(time_ms, generate_id(), dict(attributes), size_bytes, chunks)
     return PutDocument(ref.name, entry.encode(), due_time_ms=time_ms + round(delay_s * 1000))
 
 

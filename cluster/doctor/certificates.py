@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.ops.certs.authority import RENEW_DAYS
 from mailraft.cluster.process.preflight import list_mail_certificates
 from mailraft.cluster.process.preflight.certificates import MAIL_RENEWAL_HINT
@@ -29,7 +29,7 @@ _AUTHORITY_ADVICE = "replace the CA (docs/security.md#replace-the-certificate-au
 _HANDSHAKE_ROUNDS_MAX = 4
 
 
-def check_certificates(host: Host) -> Iterator[Finding]:
+def check_certificates(host: DiagnosedHost) -> Iterator[Finding]:
     """Yield one finding per file. The settings check reports files that cannot be loaded."""
     findings: list[Finding] = []
     for process in host.processes:

@@ -11,7 +11,7 @@ from mailraft.cluster.doctor.delivery import check_delivery
 from mailraft.cluster.doctor.disks import check_disks
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.health import check_cluster
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.ports import check_ports
 from mailraft.cluster.doctor.postfix import check_postfix
 from mailraft.cluster.doctor.processes import check_processes
@@ -21,7 +21,7 @@ from mailraft.cluster.doctor.settings import check_settings
 from mailraft.cluster.doctor.units import check_units
 from mailraft.cluster.errors import ClusterError, SettingsError
 
-Check = Callable[[Host], Iterator[Finding]]
+Check = Callable[[DiagnosedHost], Iterator[Finding]]
 
 
 CHECKS: Mapping[str, Check] = {
@@ -48,7 +48,7 @@ def select_checks(only: Sequence[str], skip: Sequence[str]) -> list[str]:
     return [name for name in CHECKS if (name in only or not only) and name not in skip]
 
 
-def run_check(name: str, host: Host) -> Iterator[Finding]:
+def run_check(name: str, host: DiagnosedHost) -> Iterator[Finding]:
     """Yield the findings of one check. An error ends that check, but not the following ones."""
     try:
         yield from CHECKS[name](host)

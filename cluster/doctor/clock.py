@@ -7,7 +7,7 @@ import ctypes
 from collections.abc import Iterator
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.processes import get_probe_address
 from mailraft.cluster.ops import metrics
 from mailraft.cluster.process.settings import NodeSettings
@@ -19,7 +19,7 @@ _TIME_ERROR = 5  # adjtimex(2) returns this state while no NTP client discipline
 _TIMEX_BYTES_MAX = 512
 
 
-def check_clock(host: Host) -> Iterator[Finding]:
+def check_clock(host: DiagnosedHost) -> Iterator[Finding]:
     if host.is_local_cluster:
         yield Finding.skipped("clock", "the processes of a local cluster share one clock")
         return

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.process.compose import build_cold_options
 from mailraft.cluster.process.settings import NodeSettings
 from mailraft.node.cold.access import ColdAccess
 from mailraft.objects.s3 import BucketError
 
 
-def check_cold_storage(host: Host) -> Iterator[Finding]:
+def check_cold_storage(host: DiagnosedHost) -> Iterator[Finding]:
     for node in host.select(NodeSettings):
         url = node.settings.cold_url
         if not url:

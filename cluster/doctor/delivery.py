@@ -23,7 +23,7 @@ from mailraft.accounts.addresses.syntax import ascii_domain
 from mailraft.client import Client, Consistency, errors
 from mailraft.cluster.doctor import mail_client
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.postfix import find_gateway, find_route_to_gateway, uses_postfix
 from mailraft.cluster.doctor.postfix_instance import Postfix, SmtpService, find_delay_reason
 from mailraft.cluster.doctor.programs import ProgramError
@@ -52,7 +52,7 @@ class _StepError(Exception):
         self.finding = Finding.failed(subject, message, advice)
 
 
-def check_delivery(host: Host) -> Iterator[Finding]:
+def check_delivery(host: DiagnosedHost) -> Iterator[Finding]:
     if (gateway := find_gateway(host)) is None:
         yield Finding.skipped("delivery", "no gateway of this host accepts mail")
         return
@@ -79,7 +79,7 @@ def check_delivery(host: Host) -> Iterator[Finding]:
 
 
 @contextmanager
-def _lock_directory(host: Host) -> Iterator[None]:
+def _lock_directory(host: DiagnosedHost) -> Iterator[None]:
     """Keep concurrent runs on one host from deleting each other's account."""
     descriptor = os.open(host.directory, os.O_RDONLY)
     try:

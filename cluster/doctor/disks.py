@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host, Process
+from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.process.settings import MIB, GatewaySettings, NodeSettings
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import DiskReserve, is_nearly_full
@@ -18,7 +18,7 @@ FREE_BYTES_MIN = 128 * MIB  # This holds one message of the maximum size.
 UNIT_TEMPORARY_DIRECTORY = Path("/var/tmp")  # noqa: S108  # The gateway's unit sets TMPDIR to it.
 
 
-def check_disks(host: Host) -> Iterator[Finding]:
+def check_disks(host: DiagnosedHost) -> Iterator[Finding]:
     for node in host.select(NodeSettings):
         yield _check_data_directory(node)
     files = (each.settings.audit_file for each in host.processes)

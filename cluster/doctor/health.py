@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.ports import to_local_address
 from mailraft.cluster.ops.nodes import NodePool, NodeResponses, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
@@ -22,7 +22,7 @@ _NETWORK_ADVICE = (
 )
 
 
-def check_cluster(host: Host) -> Iterator[Finding]:
+def check_cluster(host: DiagnosedHost) -> Iterator[Finding]:
     candidates = (each.load_credentials() for each in host.processes)
     credentials = next((each for each in candidates if each is not None), None)
     if credentials is None:
@@ -46,7 +46,7 @@ def check_cluster(host: Host) -> Iterator[Finding]:
     yield from _check_alarms(server, host.find_credentials("auditor", "admin"))
 
 
-def list_servers(host: Host) -> list[str]:
+def list_servers(host: DiagnosedHost) -> list[str]:
     """Return the addresses through which the processes of this host reach the cluster."""
     gateways = [
         each for gateway in host.select(GatewaySettings) for each in gateway.settings.servers

@@ -79,7 +79,7 @@ class Process(Generic[SettingsT]):
 
 
 @dataclass(slots=True)
-class Host:
+class DiagnosedHost:
     """The configuration of this host, or of a cluster of `mailraft up` if `is_local_cluster`.
 
     `user` runs the processes, and `postfix_directory` holds main.cf unless Postfix's default does.
@@ -114,7 +114,7 @@ class Host:
         return None
 
 
-def discover_host(directory: Path, user: str, postfix_directory: Path | None) -> Host:
+def discover_host(directory: Path, user: str, postfix_directory: Path | None) -> DiagnosedHost:
     """Load the settings files in a directory. Raises SettingsError if there are none."""
     try:
         directory = directory.resolve()
@@ -134,7 +134,7 @@ def discover_host(directory: Path, user: str, postfix_directory: Path | None) ->
             f"{directory} has no node-N.toml, router.toml or gateway.toml", _DIRECTORY_HINT
         )
     files.sort(key=lambda file: list(_KINDS).index(file.kind))
-    host = Host(directory, is_local_cluster, files, user, postfix_directory)
+    host = DiagnosedHost(directory, is_local_cluster, files, user, postfix_directory)
     for file in files:
         try:
             with use_environment(file):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host, Process
+from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.process.preflight.listeners import is_overlapping
 from mailraft.cluster.process.settings import ProcessSettings, list_listeners
 
@@ -30,7 +30,7 @@ class _Owner(NamedTuple):
     is_mailraft: bool
 
 
-def check_ports(host: Host) -> Iterator[Finding]:
+def check_ports(host: DiagnosedHost) -> Iterator[Finding]:
     yield from _find_conflicts(host)
     sockets, owners = _list_listening_sockets(), _find_socket_owners()
     for process in host.processes:
@@ -61,7 +61,7 @@ def check_ports(host: Host) -> Iterator[Finding]:
             yield Finding.ok(process.name, f"listens on {', '.join(listeners.values())}")
 
 
-def _find_conflicts(host: Host) -> Iterator[Finding]:
+def _find_conflicts(host: DiagnosedHost) -> Iterator[Finding]:
     for first, second in combinations(host.processes, 2):
         pairs = product(*(list_listeners(each.settings).items() for each in (first, second)))
         for (first_name, first_address), (name, address) in pairs:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from mailraft.accounts.addresses.syntax import ascii_domain
 from mailraft.cluster.doctor.findings import Finding, Status
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.ports import to_local_address
 from mailraft.cluster.doctor.postfix_instance import Postfix, find_delay_reason, split_list
 from mailraft.cluster.doctor.programs import ProgramError, find_program
@@ -30,13 +30,13 @@ _TOKEN_LIMITS = ("line_length_limit", "smtpd_sasl_response_limit")
 _DOMAIN = re.compile(r"\w[\w.-]*")
 
 
-def find_gateway(host: Host) -> GatewaySettings | None:
+def find_gateway(host: DiagnosedHost) -> GatewaySettings | None:
     """Return the settings of the gateway that receives the mail of this host's MTA, if any."""
     gateways = (each.settings for each in host.select(GatewaySettings))
     return next((each for each in gateways if each.lmtp_address), None)
 
 
-def uses_postfix(host: Host) -> bool:
+def uses_postfix(host: DiagnosedHost) -> bool:
     """Return whether a Postfix on this host is meant to deliver to its gateway."""
     if (gateway := find_gateway(host)) is None:
         return False
@@ -45,7 +45,7 @@ def uses_postfix(host: Host) -> bool:
     return bool(gateway.postfix_maps_address) or find_program("postconf") is not None
 
 
-def check_postfix(host: Host) -> Iterator[Finding]:
+def check_postfix(host: DiagnosedHost) -> Iterator[Finding]:
     if not uses_postfix(host) or (gateway := find_gateway(host)) is None:
         yield Finding.skipped("Postfix", "no Postfix on this host delivers to a gateway")
         return

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 
 from mailraft.cluster.control.topology.addresses import is_loopback
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.ops import metrics
 from mailraft.cluster.process.settings import ProcessSettings
 
 START_TIME_MARGIN_S = 5.0  # The kernel reports the start time of a process imprecisely.
 
 
-def check_processes(host: Host) -> Iterator[Finding]:
+def check_processes(host: DiagnosedHost) -> Iterator[Finding]:
     for process in host.processes:
         name, file = process.name, process.file
         if not (address := get_probe_address(process.settings)):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host, Process
+from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.doctor.ports import connect
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.login_backends import build_login_options
@@ -15,7 +15,7 @@ from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.gateway.auth.authenticator import Authenticator, BackendUnavailableError
 
 
-def check_services(host: Host) -> Iterator[Finding]:
+def check_services(host: DiagnosedHost) -> Iterator[Finding]:
     for gateway in host.select(GatewaySettings):
         yield from asyncio.run(_check_login_backends(gateway))
         if relay := gateway.settings.smtp_relay:

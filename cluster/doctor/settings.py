@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host, Process, use_environment
+from mailraft.cluster.doctor.host import DiagnosedHost, Process, use_environment
 from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.process import preflight
 from mailraft.cluster.process.settings import ProcessSettings
 
 
-def check_settings(host: Host) -> Iterator[Finding]:
+def check_settings(host: DiagnosedHost) -> Iterator[Finding]:
     for file, error in host.load_errors.items():
         yield Finding.failed(file.name, error.message, error.hint or f"correct {file.path}")
     user = None

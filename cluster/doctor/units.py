@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from mailraft.cluster.doctor.findings import Finding
-from mailraft.cluster.doctor.host import Host
+from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.programs import find_program, run_program
 from mailraft.cluster.errors import ExitCode
 
 _PROPERTIES = "LoadState,ActiveState,SubState,UnitFileState,ExecMainStatus,NeedDaemonReload"
 
 
-def check_units(host: Host) -> Iterator[Finding]:
+def check_units(host: DiagnosedHost) -> Iterator[Finding]:
     if host.is_local_cluster:
         yield Finding.skipped("systemd", "`mailraft up` supervises the processes itself")
         return

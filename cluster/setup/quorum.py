@@ -43,7 +43,7 @@ Positions = Mapping[tuple[int, int], peer_service_pb2.GetPositionResponse]
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class QuorumVerdict:
     """The node may be stopped before the time `valid_until` if there is no `obstacle`."""
 
     obstacle: str = ""
@@ -70,7 +70,7 @@ def judge(
     earlier: Positions,
     later: Positions,
     leaderless: Collection[int],
-) -> Verdict:
+) -> QuorumVerdict:
     """Decide from two samples of the other replicas' positions whether the node may be stopped.
 
     `leaderless` are the shards for which the node itself reports that it knows no leader.
@@ -94,11 +94,11 @@ def judge(
         problems = {each: _find_problem(later.get((shard, each)), target) for each in others}
         if sum(not each for each in problems.values()) < majority:
             reasons = ", ".join(f"{names[each]} {text}" for each, text in problems.items() if text)
-            return Verdict(f"shard {shard} would lose its majority, because {reasons}")
-    return Verdict(warning=warning)
+            return QuorumVerdict(f"shard {shard} would lose its majority, because {reasons}")
+    return QuorumVerdict(warning=warning)
 
 
-async def check(pool: NodePool, node: int) -> Verdict:
+async def check(pool: NodePool, node: int) -> QuorumVerdict:
     """Ask the other voters of the node's shards for their positions, and judge the responses."""
     earlier, leaderless = await asyncio.gather(
         _fetch_positions(pool, node), _fetch_leaderless_shards(pool, node)
@@ -112,7 +112,7 @@ async def wait_for_permission(
     node: int,
     credentials: AnyCredentials,
     timeout_s: float,
-) -> Verdict:
+) -> QuorumVerdict:
     """Check in each of the host's slots until the node may be stopped or the timeout has passed."""
     deadline = time.time() + timeout_s
     while True:

@@ -22,7 +22,7 @@ from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2
 _MESSAGES_PER_CALL: Final = 1_000
 
 
-class Destination(NamedTuple):
+class MailboxDestination(NamedTuple):
     """A mailbox that receives a message, and the keywords that the message gains there."""
 
     mailbox: MailboxRef
@@ -36,7 +36,7 @@ class MessageChange:
     uid: int
     subject: str = ""
     keywords: tuple[str, ...] = ()
-    copies: list[Destination] = field(default_factory=list)
+    copies: list[MailboxDestination] = field(default_factory=list)
     # These are the keywords for copies that already exist, by message id.
     copy_keywords: dict[str, tuple[str, ...]] = field(default_factory=dict)
     move_to: MailboxRef | None = None
@@ -45,7 +45,7 @@ class MessageChange:
     errors: list[str] = field(default_factory=list)
 
 
-class CopyIndex:
+class StoredCopyIndex:
     """The messages of the mailboxes that receive copies, by content. It is kept on disk."""
 
     def __init__(self, client: AsyncClient, account_id: str) -> None:

@@ -24,9 +24,9 @@ from mailraft.gateway.filtering.mailboxes import (
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.scheduler import MessageViews
 from mailraft.gateway.filtering.stored_changes import (
-    CopyIndex,
-    Destination,
+    MailboxDestination,
     MessageChange,
+    StoredCopyIndex,
     apply_changes,
 )
 from mailraft.gateway.mailboxes import flags, folders
@@ -82,7 +82,7 @@ class StoredMailFilter:
         account_id, token = self._account.account_id, ""
         with (
             closing(self._resources.scheduler),
-            closing(CopyIndex(self._client, account_id)) as index,
+            closing(StoredCopyIndex(self._client, account_id)) as index,
         ):
             while True:
                 page = await self._client.list_messages(
@@ -109,7 +109,7 @@ class StoredMailFilter:
         return self._get_membership(message).uid
 
     async def _plan_page(
-        self, messages: Sequence[message_pb2.Message], index: CopyIndex
+        self, messages: Sequence[message_pb2.Message], index: StoredCopyIndex
     ) -> list[MessageChange]:
         changes = []
         for offset in range(0, len(messages), CONCURRENT_READS_MAX):
@@ -158,7 +158,11 @@ class StoredMailFilter:
             return await self._evaluate(message, await self._read(message, message.size_bytes))
 
     async def _plan(
-        self, change: MessageChange, message: message_pb2.Message, result: Result, index: CopyIndex
+        self,
+        change: MessageChange,
+        message: message_pb2.Message,
+        result: Result,
+        index: StoredCopyIndex,
     ) -> None:
         if result.error is not None:
             change.errors.append(str(result.error))
@@ -175,11 +179,11 @@ class StoredMailFilter:
                 change.is_discarded = self._allows_discard
                 change.ignored_actions += [] if self._allows_discard else ["discard"]
             return
-        destinations: dict[object, Destination] = {}
+        destinations: dict[object, MailboxDestination] = {}
         for action in stores:
             if (mailbox := await self._find_mailbox(action, change)) is not None:
                 keywords = await self._select_keywords(action, message, change)
-                destinations.setdefault(mailbox.target, Destination(mailbox, keywords))
+                destinations.setdefault(mailbox.target, MailboxDestination(mailbox, keywords))
         if kept := destinations.pop(self._source.target, None):
             change.keywords = kept.keywords
         elif not change.errors:

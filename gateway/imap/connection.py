@@ -23,7 +23,7 @@ from mailraft.gateway.imap.grammar.scanner import Piece
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
 from mailraft.gateway.imap.untagged import MailboxSession
-from mailraft.gateway.listeners.peer import Peer, get_peer
+from mailraft.gateway.listeners.peer import RemoteClient, get_peer
 from mailraft.gateway.mailboxes.imap_errors import (
     BadError,
     ByeError,
@@ -110,7 +110,7 @@ class ImapConnection(MailboxSession):
         self.spool = shared.spools.open()  # The spool holds the literals of the running APPEND.
 
     @property
-    def peer(self) -> Peer:
+    def peer(self) -> RemoteClient:
         """The client, which a load balancer may have named in a PROXY header."""
         return get_peer(self.writer)
 

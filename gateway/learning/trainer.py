@@ -18,7 +18,7 @@ from mailraft.accounts.lessons import (
     VERSION_DOCUMENT,
     parse_verdict,
 )
-from mailraft.accounts.queue.entries import Entry, now_ms
+from mailraft.accounts.queue.entries import QueueEntry, now_ms
 from mailraft.accounts.retry import write_once
 from mailraft.client import (
     CheckDocument,
@@ -62,7 +62,7 @@ class SpamTrainer:
     ) -> None:
         self._rspamd, self._metrics, self._log_name = rspamd, metrics, log_name
 
-    def describe(self, entry: Entry) -> str:
+    def describe(self, entry: QueueEntry) -> str:
         """Return the destination of the lessons, for the log."""
         return "to=rspamd"
 

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class RemoteClient:
     """The client of a connection.
 
     `address` is its IP address, or "local" for a Unix socket. If `proxied` is true, the connection
@@ -31,20 +31,22 @@ class Peer:
         return self.encrypted or (plain_login and not self.proxied)
 
 
-_proxied_peers: Final = WeakKeyDictionary[asyncio.StreamWriter, Peer]()
+_proxied_peers: Final = WeakKeyDictionary[asyncio.StreamWriter, RemoteClient]()
 
 
-def set_proxied_peer(writer: asyncio.StreamWriter, client: Peer) -> None:
+def set_proxied_peer(writer: asyncio.StreamWriter, client: RemoteClient) -> None:
     """Record the client that the PROXY header of a connection has named."""
     _proxied_peers[writer] = client
 
 
-def get_peer(writer: asyncio.StreamWriter) -> Peer:
+def get_peer(writer: asyncio.StreamWriter) -> RemoteClient:
     """Return the client of a connection. STARTTLS changes the result, so do not cache it."""
     encrypted = writer.get_extra_info("ssl_object") is not None
     if (client := _proxied_peers.get(writer)) is not None:
-        return Peer(client.address, client.port, encrypted or client.encrypted, proxied=True)
+        return RemoteClient(
+            client.address, client.port, encrypted or client.encrypted, proxied=True
+        )
     name = writer.get_extra_info("peername")
     if isinstance(name, tuple):
-        return Peer(str(name[0]), name[1], encrypted)
-    return Peer("local", encrypted=encrypted)
+        return RemoteClient(str(name[0]), name[1], encrypted)
+    return RemoteClient("local", encrypted=encrypted)

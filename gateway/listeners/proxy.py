@@ -16,7 +16,7 @@ from socket import MSG_PEEK, socket
 from typing import Final
 
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.listeners.peer import Peer, set_proxied_peer
+from mailraft.gateway.listeners.peer import RemoteClient, set_proxied_peer
 from mailraft.gateway.listeners.proxy_header import (
     V1_MAX_BYTES,
     ProxyHeaderError,
@@ -88,7 +88,7 @@ class ProxyAdmission:
         if self._policy.trusts(address):
             try:
                 header = await _read_header(connection)
-                client = parse_header(header) or Peer(address, port, proxied=True)
+                client = parse_header(header) or RemoteClient(address, port, proxied=True)
             except ProxyHeaderError as error:
                 self._report_refusal(address, "invalid", str(error))
                 return None
@@ -104,7 +104,7 @@ class ProxyAdmission:
             return None
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._handle)
 
-    def _create_proxied_protocol(self, client: Peer) -> asyncio.Protocol:
+    def _create_proxied_protocol(self, client: RemoteClient) -> asyncio.Protocol:
         async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             set_proxied_peer(writer, client)
             await self._handle(reader, writer)

@@ -10,7 +10,7 @@ import struct
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
-from mailraft.gateway.listeners.peer import Peer
+from mailraft.gateway.listeners.peer import RemoteClient
 
 V1_MAX_BYTES: Final = 107  # Section 2.1
 V2_MAX_BYTES: Final = 8_192  # The format allows 64 KiB, but real TLVs are far smaller.
@@ -65,7 +65,7 @@ def count_missing_bytes(data: bytes) -> int:
     return size_bytes - len(data)
 
 
-def parse_header(header: bytes) -> Peer | None:
+def parse_header(header: bytes) -> RemoteClient | None:
     """Return the client that a complete header names. Raises ProxyHeaderError if it is invalid.
 
     The result is None if the header names no IP address, as in a health check.
@@ -73,7 +73,7 @@ def parse_header(header: bytes) -> Peer | None:
     return _parse_v2(header) if header.startswith(V2_SIGNATURE) else _parse_v1(header)
 
 
-def _parse_v1(header: bytes) -> Peer | None:
+def _parse_v1(header: bytes) -> RemoteClient | None:
     if _V1_UNKNOWN.fullmatch(header):
         return None
     match = _V1_TCP.fullmatch(header)
@@ -84,10 +84,10 @@ def _parse_v1(header: bytes) -> Peer | None:
         source, _ = address_type(match[2].decode()), address_type(match[3].decode())
     except ValueError:
         raise ProxyHeaderError("the version 1 header has an invalid address") from None
-    return Peer(_format_address(source), int(match[4]), proxied=True)
+    return RemoteClient(_format_address(source), int(match[4]), proxied=True)
 
 
-def _parse_v2(header: bytes) -> Peer | None:
+def _parse_v2(header: bytes) -> RemoteClient | None:
     _, command, family, _ = _V2_FIXED.unpack_from(header)
     if command not in {_V2_LOCAL, _V2_PROXY}:
         raise ProxyHeaderError(f"the version 2 header has the unknown command {command:#04x}")
@@ -102,7 +102,7 @@ def _parse_v2(header: bytes) -> Peer | None:
     source = IPv4Address(packed) if len(packed) == 4 else IPv6Address(packed)
     ssl_value = _parse_tlvs(header, tlvs_offset).get(_TYPE_SSL)
     encrypted = bool(ssl_value and ssl_value[0] & _CLIENT_SSL)
-    return Peer(_format_address(source), port, encrypted, proxied=True)
+    return RemoteClient(_format_address(source), port, encrypted, proxied=True)
 
 
 def _parse_tlvs(header: bytes, offset: int) -> dict[int, bytes]:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from mailraft.accounts.addresses.syntax import MailAddress
-from mailraft.accounts.queue.entries import CHUNK_BYTES, Entry
+from mailraft.accounts.queue.entries import CHUNK_BYTES, QueueEntry
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, DocumentChange, NewMessage
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
@@ -121,7 +121,7 @@ class Outbox:
             account_id, incarnation, KIND, attributes, payload, may_inline=may_inline
         )
 
-    def describe(self, entry: Entry) -> str:
+    def describe(self, entry: QueueEntry) -> str:
         """Return the action of an entry and the domain of its recipient, for the log."""
         domain = MailAddress.parse(next(iter(list_recipients(entry)), "")).domain
         return f"action={entry.attributes.get('action')}, domain={domain}"
@@ -206,13 +206,13 @@ class Outbox:
         await claim.remove(append)
 
 
-def list_recipients(entry: Entry) -> list[str]:
+def list_recipients(entry: QueueEntry) -> list[str]:
     """Return the addresses to which an entry has not been sent yet."""
     text = entry.attributes.get("recipients", entry.attributes.get("recipient", ""))
     return [each for each in text.split("\n") if each]
 
 
-def holds_only_copy(entry: Entry) -> bool:
+def holds_only_copy(entry: QueueEntry) -> bool:
     """Return whether an entry is a redirect of a message that the delivery did not store."""
     return "return_path" in entry.attributes
 

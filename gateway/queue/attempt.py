@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
-from mailraft.accounts.queue.entries import Entry, EntryRef, now_ms
+from mailraft.accounts.queue.entries import EntryRef, QueueEntry, now_ms
 from mailraft.client import AsyncClient, Consistency, UpdateDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
@@ -92,7 +92,7 @@ class EntryProcessor:
         if document is None or document.due_time_ms > now_ms():
             return None
         try:
-            entry = Entry.decode(document.content)
+            entry = QueueEntry.decode(document.content)
         except ValueError as error:
             account = {"account": self._log_name(ref.account_id)}
             log.warning("%r is malformed: %s", ref.name, error, extra=account)

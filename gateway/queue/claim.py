@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from mailraft.accounts.queue.entries import Entry, EntryRef, build_removal, generate_id, now_ms
+from mailraft.accounts.queue.entries import EntryRef, QueueEntry, build_removal, generate_id, now_ms
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, Consistency, DocumentChange, PutDocument, errors
 
@@ -34,7 +34,7 @@ class Claim:
     """One gateway's claim on an entry. `client` is bound to the incarnation of the account."""
 
     def __init__(
-        self, client: AsyncClient, ref: EntryRef, entry: Entry, etag: str, duration_s: float
+        self, client: AsyncClient, ref: EntryRef, entry: QueueEntry, etag: str, duration_s: float
     ) -> None:
         self.client, self.ref = client, ref
         self.is_takeover = bool(entry.claim)
@@ -116,7 +116,7 @@ class Claim:
     async def _write(self, changes: Sequence[DocumentChange]) -> str:
         return await write_once(self.client.write_documents, self.ref.account_id, changes)
 
-    async def _put(self, entry: Entry, due_ms: int) -> None:
+    async def _put(self, entry: QueueEntry, due_ms: int) -> None:
         async def put() -> None:
             change = PutDocument(
                 self.ref.name, entry.encode(), due_time_ms=due_ms, if_etag=self._etag
@@ -126,7 +126,7 @@ class Claim:
         await self._retry_conflicts(put, lambda stored: stored.claim == self.entry.claim)
 
     async def _retry_conflicts(
-        self, write: Callable[[], Awaitable[None]], is_own: Callable[[Entry], bool]
+        self, write: Callable[[], Awaitable[None]], is_own: Callable[[QueueEntry], bool]
     ) -> None:
         """Run a write that is conditional on the etag, for as long as the entry satisfies `is_own`.
 
@@ -154,12 +154,12 @@ class Claim:
             return False
         return True
 
-    async def _refresh_etag(self, is_own: Callable[[Entry], bool]) -> bool:
+    async def _refresh_etag(self, is_own: Callable[[QueueEntry], bool]) -> bool:
         name = self.ref.name
         found = await self.client.get_documents(
             self.ref.account_id, [name], consistency=Consistency.LEASE
         )
-        if name not in found or not is_own(Entry.decode(found[name].content)):
+        if name not in found or not is_own(QueueEntry.decode(found[name].content)):
             return False
         self._etag = found[name].etag
         return True

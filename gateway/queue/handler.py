@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
-from mailraft.accounts.queue.entries import Entry
+from mailraft.accounts.queue.entries import QueueEntry
 from mailraft.gateway.queue.claim import Claim
 
 
@@ -39,7 +39,7 @@ class Completion:
 class QueueHandler(Protocol):
     """The code that processes the entries of one kind."""
 
-    def describe(self, entry: Entry) -> str:
+    def describe(self, entry: QueueEntry) -> str:
         """Return the `name=value` pairs that describe an entry in the log, without user names."""
 
     async def handle(self, claim: Claim) -> Completion:

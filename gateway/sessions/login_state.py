@@ -21,7 +21,7 @@ from mailraft.gateway.auth.logins import (
     LoginThrottledError,
 )
 from mailraft.gateway.common.connection_limit import ConnectionLimit
-from mailraft.gateway.listeners.peer import Peer
+from mailraft.gateway.listeners.peer import RemoteClient
 from mailraft.gateway.sessions.registry import ClientSession, SessionRegistry
 
 FAILED_LOGINS_MAX: Final = 5  # The connection is closed after this many failed logins.
@@ -106,7 +106,7 @@ class LoginState:
     the store fails. `get_peer` is called each time, because STARTTLS changes its result.
     """
 
-    def __init__(self, shared: ProtocolLogins, get_peer: Callable[[], Peer]) -> None:
+    def __init__(self, shared: ProtocolLogins, get_peer: Callable[[], RemoteClient]) -> None:
         self.session: ClientSession | None = None
         self._shared, self._get_peer = shared, get_peer
         self._slots = ExitStack()  # These are the connection's shares of the connection limits.

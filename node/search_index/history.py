@@ -40,7 +40,7 @@ class IndexedAccount:
 
 
 @dataclass(frozen=True, slots=True)
-class AccountSnapshot:
+class PinnedAccount:
     """An account in a pinned view. `source` identifies the replica and its generation."""
 
     view: View
@@ -72,9 +72,9 @@ class AccountSnapshot:
         return xxhash.xxh3_64_intdigest(self.view.get(keys.change(self.prefix, modseq)) or b"")
 
 
-def read_snapshot(view: View, prefix: bytes, source: str) -> AccountSnapshot | None:
+def read_snapshot(view: View, prefix: bytes, source: str) -> PinnedAccount | None:
     """Return the account with this key prefix, or None if it does not exist."""
     stored = view.get(keys.account_record(prefix))
     if stored is None:
         return None
-    return AccountSnapshot(view, prefix, record_pb2.AccountRecord.FromString(stored), source)
+    return PinnedAccount(view, prefix, record_pb2.AccountRecord.FromString(stored), source)

@@ -23,7 +23,7 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.node.search_index import chunks, history, ngrams
 from mailraft.node.search_index.chunks import StoredText, TextPart
 from mailraft.node.search_index.database import IndexWriter
-from mailraft.node.search_index.history import AccountSnapshot, IndexedAccount
+from mailraft.node.search_index.history import IndexedAccount, PinnedAccount
 from mailraft.wire import bodies
 
 log = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ def _clear_deleted(db: IndexWriter) -> Iterator[None]:
 
 
 class _AccountIndexer:
-    def __init__(self, db: IndexWriter, snapshot: AccountSnapshot, indexed: IndexedAccount) -> None:
+    def __init__(self, db: IndexWriter, snapshot: PinnedAccount, indexed: IndexedAccount) -> None:
         self._db, self._snapshot, self._indexed = db, snapshot, indexed
         self._view, self._prefix, self._row = snapshot.view, snapshot.prefix, indexed.row
 

@@ -19,7 +19,7 @@ from mailraft.node.search_index import ngrams
 from mailraft.node.search_index.checksums import IndexDamagedError
 from mailraft.node.search_index.chunks import TextPart, TextQuery
 from mailraft.node.search_index.database import IndexReader, Segment
-from mailraft.node.search_index.history import AccountSnapshot, IndexedAccount
+from mailraft.node.search_index.history import IndexedAccount, PinnedAccount
 
 STEP_S = 0.02
 # A search page that uses the index ends after this time.
@@ -40,7 +40,7 @@ class IndexLookup:
     _indexed: IndexedAccount
 
     def __init__(
-        self, snapshot: AccountSnapshot, text_filter: TextFilter, run: ReadRunner, within_s: float
+        self, snapshot: PinnedAccount, text_filter: TextFilter, run: ReadRunner, within_s: float
     ) -> None:
         self.filter = text_filter
         self._snapshot, self._run = snapshot, run

@@ -9,7 +9,7 @@ from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Tag
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
 from mailraft.sieve.message_body import CONTENT_MAX_BYTES, Part
-from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, Runtime
+from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, SieveRuntime
 
 # A test examines no further part once it has decoded this much.
 TEST_MAX_BYTES: Final = 2 * CONTENT_MAX_BYTES
@@ -30,7 +30,7 @@ def _compile_body(call: Call) -> Condition:
         return matcher.compile_cached_test(call, "body :text", _load_text, reads_body=True)
     types = call.strings(":content").map(lambda texts: frozenset(map(str.lower, texts)))
 
-    def load_content(runtime: Runtime) -> list[str]:
+    def load_content(runtime: SieveRuntime) -> list[str]:
         wanted = types.get(runtime)
 
         def is_wanted(part: Part) -> bool:
@@ -44,16 +44,16 @@ def _compile_body(call: Call) -> Condition:
     return matcher.compile_cached_test(call, name, load_content, reads_body=True)
 
 
-def _load_raw(runtime: Runtime) -> list[str]:
+def _load_raw(runtime: SieveRuntime) -> list[str]:
     text = runtime.message.body.get_raw_text()
     return [] if text is None else [text]
 
 
-def _load_text(runtime: Runtime) -> list[str]:
+def _load_text(runtime: SieveRuntime) -> list[str]:
     return [part.get_text() for part in _select_parts(runtime, lambda part: part.is_text)]
 
 
-def _select_parts(runtime: Runtime, is_wanted: Callable[[Part], bool]) -> Iterator[Part]:
+def _select_parts(runtime: SieveRuntime, is_wanted: Callable[[Part], bool]) -> Iterator[Part]:
     remaining_bytes = TEST_MAX_BYTES
     for part in runtime.message.body.get_root().walk():
         runtime.charge(1)

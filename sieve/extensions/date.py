@@ -13,7 +13,7 @@ from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, T
 from mailraft.sieve.errors import quote
 from mailraft.sieve.field_selection import INDEX_TAGS, compile_index
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
-from mailraft.sieve.runtime import Condition, Runtime
+from mailraft.sieve.runtime import Condition, SieveRuntime
 
 _HEADER_NAME: Final = Parameter("header name", Kind.STRING)
 _DATE_PART: Final = Parameter("date part", Kind.STRING)
@@ -67,7 +67,7 @@ def _compile_date(call: Call) -> Condition:
     get_name = call.string(_HEADER_NAME.name).get
     index = compile_index(call)
 
-    def read_field(runtime: Runtime) -> tuple[int, int] | None:
+    def read_field(runtime: SieveRuntime) -> tuple[int, int] | None:
         values = runtime.message.header.get_values(get_name(runtime))
         selected = range(len(values))[index]
         return _parse_field(values[selected[0]]) if selected else None
@@ -80,7 +80,7 @@ def _compile_currentdate(call: Call) -> Condition:
 
 
 def _compile_comparison(
-    call: Call, read_time: Callable[[Runtime], tuple[int, int] | None]
+    call: Call, read_time: Callable[[SieveRuntime], tuple[int, int] | None]
 ) -> Condition:
     """Compile a test of the time since the epoch and the original offset, both in seconds."""
     matcher = Matcher(call)
@@ -93,7 +93,7 @@ def _compile_comparison(
         call.warn(cause, ":zone")
     keeps_zone = call.has(_ORIGINAL_ZONE_TAG.name)
 
-    def compare(runtime: Runtime) -> bool:
+    def compare(runtime: SieveRuntime) -> bool:
         runtime.charge(_STEPS_PER_TEST)
         format_part = _FORMATTERS.get(part.get(runtime).lower())
         if format_part is None:
@@ -125,7 +125,7 @@ def _parse_field(value: str) -> tuple[int, int] | None:
     return local_s - offset_s, offset_s
 
 
-def _find_offset_s(runtime: Runtime, zone: str, time_s: int) -> int:
+def _find_offset_s(runtime: SieveRuntime, zone: str, time_s: int) -> int:
     if match := _ZONE.fullmatch(zone):
         return (int(match[2]) * 60 + int(match[3])) * (-60 if match[1] == "-" else 60)
     # Daylight saving time applies as it did at that time, not as it does during the delivery.

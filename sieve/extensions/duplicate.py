@@ -8,7 +8,7 @@ from typing import Final
 from mailraft.sieve.actions import MarkDuplicate
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Tag
-from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, Runtime
+from mailraft.sieve.runtime import CHARS_PER_STEP, Condition, SieveRuntime
 from mailraft.sieve.text import to_octets
 
 _TAGS: Final = (
@@ -27,14 +27,14 @@ def _compile_duplicate(call: Call) -> Condition:
     period_s = call.number(":seconds") if call.has(":seconds") else None
     is_renewed = call.has(":last")
 
-    def find_unique_id(runtime: Runtime) -> str | None:
+    def find_unique_id(runtime: SieveRuntime) -> str | None:
         if explicit_id is not None:
             return explicit_id.get(runtime)
         values = runtime.message.header.get_values(field_name.get(runtime))
         # An empty field identifies nothing, and a false duplicate is usually discarded.
         return values[0] if values and values[0] else None
 
-    def duplicate(runtime: Runtime) -> bool:
+    def duplicate(runtime: SieveRuntime) -> bool:
         settings = runtime.context.settings
         lifetime_s = settings.duplicate_default_period_s if period_s is None else period_s
         lifetime_s = min(lifetime_s, settings.duplicate_max_period_s)

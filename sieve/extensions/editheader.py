@@ -13,7 +13,7 @@ from mailraft.sieve.field_encoding import encode_field
 from mailraft.sieve.field_selection import compile_index
 from mailraft.sieve.matching import MATCH_TAGS, Matcher
 from mailraft.sieve.message_header import Header
-from mailraft.sieve.runtime import Runtime, Statement
+from mailraft.sieve.runtime import SieveRuntime, Statement
 from mailraft.sieve.text import replace_invalid_octets, to_octets
 
 NAME_MAX_CHARS: Final = 256
@@ -34,7 +34,7 @@ def _compile_addheader(call: Call) -> Statement:
     get_value = call.string("value").map(lambda value: _check_value(value, max_bytes)).get
     is_last = call.has(":last")
 
-    def add(runtime: Runtime) -> None:
+    def add(runtime: SieveRuntime) -> None:
         name = get_name(runtime)
         if _is_forbidden(name, runtime.context.settings.editheader_forbid_add):
             return
@@ -54,7 +54,7 @@ def _compile_deleteheader(call: Call) -> Statement:
     matcher = Matcher(call, call.strings(_PATTERNS.name))
     has_patterns = call.has(_PATTERNS.name)
 
-    def delete(runtime: Runtime) -> None:
+    def delete(runtime: SieveRuntime) -> None:
         name = field_name.get(runtime)
         forbidden = runtime.context.settings.editheader_forbid_delete
         if name.lower() in _UNDELETABLE or _is_forbidden(name, forbidden):
@@ -77,7 +77,7 @@ def _is_forbidden(name: str, forbidden: Collection[str]) -> bool:
     return name.lower() != "subject" and name.lower() in map(str.lower, forbidden)
 
 
-def _replace_header(runtime: Runtime, header: Header) -> None:
+def _replace_header(runtime: SieveRuntime, header: Header) -> None:
     runtime.charge(1 + len(header) // _BYTES_PER_STEP)
     runtime.replace_message(runtime.message.replace_header(header))
 

@@ -15,7 +15,7 @@ from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, T
 from mailraft.sieve.errors import ScriptError, quote
 from mailraft.sieve.mailto import MailtoUri, is_mailto, parse_mailto
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
-from mailraft.sieve.runtime import Condition, Runtime, Statement
+from mailraft.sieve.runtime import Condition, SieveRuntime, Statement
 from mailraft.sieve.text import replace_invalid_octets
 
 # ManageSieve announces these URI schemes (RFC 5804 section 1.7).
@@ -43,7 +43,7 @@ def _compile_notify(call: Call) -> Statement:
     importance = call.string(":importance", "2").map(_parse_importance)
     options = call.strings(":options").map(_check_options)
 
-    def notify(runtime: Runtime) -> None:
+    def notify(runtime: SieveRuntime) -> None:
         uri = parse_mailto(_charge_for_uri(runtime, method.get(runtime)))
         options.get(runtime)  # The method mailto has no options, but their syntax is checked.
         notification = Notification(
@@ -80,12 +80,12 @@ def _check_options(options: tuple[str, ...]) -> tuple[str, ...]:
     return options
 
 
-def _charge_for_uri(runtime: Runtime, uri: str) -> str:
+def _charge_for_uri(runtime: SieveRuntime, uri: str) -> str:
     runtime.charge(_STEPS_PER_URI + len(uri) // _URI_CHARS_PER_STEP)
     return uri
 
 
-def _is_valid_method(runtime: Runtime, uri: str) -> bool:
+def _is_valid_method(runtime: SieveRuntime, uri: str) -> bool:
     _charge_for_uri(runtime, uri)  # An exceeded limit must not be taken for an invalid URI.
     try:
         parse_mailto(uri)
@@ -105,7 +105,7 @@ def _compile_notify_method_capability(call: Call) -> Condition:
     get_uri, get_capability = call.string("method").get, call.string("capability").get
     matcher = Matcher(call)
 
-    def test(runtime: Runtime) -> bool:
+    def test(runtime: SieveRuntime) -> bool:
         # Mail cannot tell whether its recipient is online (RFC 5436 section 2.2).
         return (
             get_capability(runtime).lower() == "online"

@@ -16,7 +16,7 @@ from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter
 from mailraft.sieve.errors import ScriptError, quote
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
 from mailraft.sieve.message_header import Address
-from mailraft.sieve.runtime import Condition, Runtime
+from mailraft.sieve.runtime import Condition, SieveRuntime
 
 _PARTS: Final = Parameter("envelope parts", Kind.STRING_LIST)
 
@@ -26,7 +26,7 @@ def _compile_envelope(call: Call) -> Condition:
     address_part = choose_address_part(call)
     matcher = Matcher(call)
 
-    def load(runtime: Runtime) -> list[str]:
+    def load(runtime: SieveRuntime) -> list[str]:
         found = (_find_address(runtime.context.envelope, part) for part in parts.get(runtime))
         # The null sender does not count (RFC 5231 section 4.2).
         addresses = [each for each in found if each and (each.text or not matcher.is_count)]

@@ -7,7 +7,7 @@ from typing import Final
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
-from mailraft.sieve.runtime import Condition, Runtime
+from mailraft.sieve.runtime import Condition, SieveRuntime
 
 # The items of the context take precedence over these.
 _DEFAULT_ITEMS: Final = {"name": "mailraft", "location": "MDA", "phase": "during"}
@@ -17,7 +17,7 @@ def _compile_environment(call: Call) -> Condition:
     get_name = call.string("name").map(str.lower).get
     matcher = Matcher(call)
 
-    def test(runtime: Runtime) -> bool:
+    def test(runtime: SieveRuntime) -> bool:
         name = get_name(runtime)
         value = runtime.context.environment.get(name, _DEFAULT_ITEMS.get(name))
         if value is None:

@@ -14,7 +14,7 @@ from mailraft.sieve.extensions.variables import (
     compile_assignment,
 )
 from mailraft.sieve.part_loops import get_current_parts
-from mailraft.sieve.runtime import CHARS_PER_STEP, Runtime, Statement
+from mailraft.sieve.runtime import CHARS_PER_STEP, SieveRuntime, Statement
 
 LOOPS_MAX_DEPTH: Final = 4  # This counts the loops of including scripts too.
 LOOP_NAME_MAX_CHARS: Final = 256  # Every `break` reads the names of its enclosing loops again.
@@ -36,7 +36,7 @@ def _compile_foreverypart(call: Call) -> Statement:
     _check_depth(len(_list_enclosing_loops(call)))
     block = call.compile_block()
 
-    def loop(runtime: Runtime) -> None:
+    def loop(runtime: SieveRuntime) -> None:
         current_parts = get_current_parts(runtime)
         depth = len(current_parts)
         _check_depth(depth)
@@ -71,7 +71,7 @@ def _compile_break(call: Call) -> Statement:
             raise call.error(f"no enclosing foreverypart has the name {quote(name)}", ":name")
         levels += names.index(name)
 
-    def break_loop(runtime: Runtime) -> NoReturn:
+    def break_loop(runtime: SieveRuntime) -> NoReturn:
         raise _BreakLoop(len(get_current_parts(runtime)) - levels)
 
     return break_loop
@@ -83,7 +83,7 @@ def _compile_extracttext(call: Call) -> Statement:
     assign = compile_assignment(call)
     max_chars = call.number(":first") if call.has(":first") else None
 
-    def extract(runtime: Runtime) -> None:
+    def extract(runtime: SieveRuntime) -> None:
         part = get_current_parts(runtime)[-1]
         # As in Pigeonhole, a container has no text, although `body` can search its preamble.
         text = "" if part.children else part.get_text()

@@ -7,7 +7,7 @@ from typing import Final
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter
 from mailraft.sieve.errors import ScriptError, quote
-from mailraft.sieve.runtime import Condition, Runtime, Statement, always_false
+from mailraft.sieve.runtime import Condition, SieveRuntime, Statement, always_false
 
 # These extensions change the meaning of strings, so only `require` can enable them (section 4).
 _REQUIRE_ONLY: Final = ("encoded-character", "variables")
@@ -28,7 +28,7 @@ def _compile_ihave(call: Call) -> Condition:
 def _compile_error(call: Call) -> Statement:
     get_message = call.string("message").get
 
-    def fail(runtime: Runtime) -> None:
+    def fail(runtime: SieveRuntime) -> None:
         raise ScriptError(f"the script reported the error {quote(get_message(runtime))}")
 
     return fail

@@ -12,7 +12,7 @@ from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter
 from mailraft.sieve.flags import compile_flags, parse_flags, split_flags
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
-from mailraft.sieve.runtime import Condition, Runtime, Statement
+from mailraft.sieve.runtime import Condition, SieveRuntime, Statement
 from mailraft.sieve.scope import Variable
 
 _VARIABLE: Final = Parameter("variable name", Kind.STRING, is_optional=True)
@@ -31,9 +31,9 @@ def _compile_mark(call: Call) -> Statement:
 
 
 def _build_change(
-    command: str, variable: Variable | None, get_flags: Callable[[Runtime], tuple[str, ...]]
+    command: str, variable: Variable | None, get_flags: Callable[[SieveRuntime], tuple[str, ...]]
 ) -> Statement:
-    def change(runtime: Runtime) -> None:
+    def change(runtime: SieveRuntime) -> None:
         flags = get_flags(runtime)
         if command == "addflag":
             flags = parse_flags(_read_flags(runtime, variable) + flags)
@@ -57,7 +57,7 @@ def _compile_hasflag(call: Call) -> Condition:
     )
 
 
-def _read_flags(runtime: Runtime, variable: Variable | None) -> tuple[str, ...]:
+def _read_flags(runtime: SieveRuntime, variable: Variable | None) -> tuple[str, ...]:
     if variable is None:
         runtime.charge(1 + len(runtime.flags))
         return runtime.flags
@@ -66,7 +66,7 @@ def _read_flags(runtime: Runtime, variable: Variable | None) -> tuple[str, ...]:
     return parse_flags((text,))
 
 
-def _write_flags(runtime: Runtime, variable: Variable | None, flags: tuple[str, ...]) -> None:
+def _write_flags(runtime: SieveRuntime, variable: Variable | None, flags: tuple[str, ...]) -> None:
     text = " ".join(flags)
     max_bytes = runtime.context.limits.max_variable_bytes
     if len(text) > max_bytes:

@@ -13,7 +13,7 @@ from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
 from mailraft.sieve.errors import quote
 from mailraft.sieve.inclusions import Include, Inclusions
-from mailraft.sieve.runtime import ReturnFromScript, Runtime, Statement, do_nothing
+from mailraft.sieve.runtime import ReturnFromScript, SieveRuntime, Statement, do_nothing
 
 # RFC 5804 section 1.6 excludes control characters. Without a slash, a name is never a path.
 _SCRIPT_NAME: Final = re.compile(r"[^\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff/]{1,256}")
@@ -28,7 +28,7 @@ def _compile_include(call: Call) -> Statement:
     )
     call.compiler.includes.append(command)
 
-    def include(runtime: Runtime) -> None:
+    def include(runtime: SieveRuntime) -> None:
         runtime.charge(1)
         if "include" not in runtime.extension_state:
             runtime.extension_state["include"] = Inclusions(
@@ -39,7 +39,7 @@ def _compile_include(call: Call) -> Statement:
     return include
 
 
-def _return(_runtime: Runtime) -> None:
+def _return(_runtime: SieveRuntime) -> None:
     raise ReturnFromScript
 
 

@@ -17,7 +17,7 @@ from mailraft.sieve.context import MailboxInfo
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
 from mailraft.sieve.errors import ScriptError, quote
 from mailraft.sieve.flags import FLAGS_TAG, compile_stored_flags
-from mailraft.sieve.runtime import Condition, Runtime, Statement
+from mailraft.sieve.runtime import Condition, SieveRuntime, Statement
 from mailraft.sieve.text import is_valid_unicode, replace_invalid_octets
 
 _SPECIAL_USE: Final = re.compile(r"\\[!#$&'+-\[^-z|-~]+")  # A backslash and an atom (RFC 6154).
@@ -32,7 +32,7 @@ def _compile_fileinto(call: Call) -> Statement:
         special_use = special_use.map(_check_special_use)
     creates, cancels_keep = call.has(":create"), not call.has(COPY_TAG.name)
 
-    def fileinto(runtime: Runtime) -> None:
+    def fileinto(runtime: SieveRuntime) -> None:
         action = Store(
             get_mailbox(runtime),
             get_flags(runtime),
@@ -49,7 +49,7 @@ def _compile_fileinto(call: Call) -> Statement:
 def _compile_mailboxexists(call: Call) -> Condition:
     get_names = call.strings("mailboxes").get
 
-    def test(runtime: Runtime) -> bool:
+    def test(runtime: SieveRuntime) -> bool:
         names = get_names(runtime)
         steps = sum(1 + 4 * name.count("&") for name in names)
         paths = {mailbox.path for mailbox in _list_mailboxes(runtime, steps)}
@@ -65,7 +65,7 @@ def _compile_mailboxexists(call: Call) -> Condition:
 def _compile_mailboxidexists(call: Call) -> Condition:
     get_ids = call.strings("mailbox ids").get
 
-    def test(runtime: Runtime) -> bool:
+    def test(runtime: SieveRuntime) -> bool:
         ids = get_ids(runtime)
         existing = {mailbox.mailbox_id for mailbox in _list_mailboxes(runtime, len(ids))}
         return all(ids) and existing.issuperset(ids)
@@ -79,7 +79,7 @@ def _compile_specialuse_exists(call: Call) -> Condition:
         lambda texts: frozenset(_check_special_use(text).lower() for text in texts)
     )
 
-    def test(runtime: Runtime) -> bool:
+    def test(runtime: SieveRuntime) -> bool:
         wanted = attributes.get(runtime)
         path = None if name is None else name.get(runtime)
         return wanted <= {
@@ -92,7 +92,7 @@ def _compile_specialuse_exists(call: Call) -> Condition:
     return test
 
 
-def _list_mailboxes(runtime: Runtime, steps: int) -> Sequence[MailboxInfo]:
+def _list_mailboxes(runtime: SieveRuntime, steps: int) -> Sequence[MailboxInfo]:
     mailboxes = runtime.context.list_mailboxes()
     runtime.charge(steps + len(mailboxes) // 8)
     return mailboxes

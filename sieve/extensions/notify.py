@@ -15,7 +15,7 @@ from mailraft.sieve.comparators import OCTET
 from mailraft.sieve.definitions import Definition, Extension, Kind, Tag
 from mailraft.sieve.errors import quote
 from mailraft.sieve.matching import MATCH_TYPE, Matcher
-from mailraft.sieve.runtime import CHARS_PER_STEP, Runtime, Statement
+from mailraft.sieve.runtime import CHARS_PER_STEP, SieveRuntime, Statement
 from mailraft.sieve.text import replace_invalid_octets, truncate
 
 BODY_MAX_BYTES: Final = 64 * 1024
@@ -55,7 +55,7 @@ def _compile_notify(call: Call) -> Statement:
     # The draft's default is :normal, but Pigeonhole's is :high.
     importance = _IMPORTANCES[call.choice(_PRIORITY, ":high")]
 
-    def notify(runtime: Runtime) -> None:
+    def notify(runtime: SieveRuntime) -> None:
         addresses: dict[str, None] = {}
         for text in recipients.get(runtime):
             runtime.charge(_STEPS_PER_RECIPIENT + len(text))
@@ -72,7 +72,7 @@ def _compile_notify(call: Call) -> Statement:
     return notify
 
 
-def _expand(runtime: Runtime, template: str) -> str:
+def _expand(runtime: SieveRuntime, template: str) -> str:
     """Replace placeholders such as "$subject$" with the parts of the message that they name."""
     body, position = "", 0
     for placeholder in _PLACEHOLDER.finditer(template):
@@ -84,7 +84,7 @@ def _expand(runtime: Runtime, template: str) -> str:
     return replace_invalid_octets(truncate(body + template[position:], BODY_MAX_BYTES))
 
 
-def _look_up(runtime: Runtime, placeholder: re.Match[str]) -> str:
+def _look_up(runtime: SieveRuntime, placeholder: re.Match[str]) -> str:
     name = (placeholder["name"] or "text").lower()
     if name == "env-from":
         return runtime.context.envelope.sender.strip("<>")
@@ -107,7 +107,7 @@ def _compile_denotify(call: Call) -> Statement:
         keys = call.strings(match_type)
         matcher = Matcher(call, keys, sets_match_variables=False, default_comparator=OCTET)
 
-    def denotify(runtime: Runtime) -> None:
+    def denotify(runtime: SieveRuntime) -> None:
         def is_cancelled(notification: Notification) -> bool:
             runtime.charge(1)
             return (

@@ -7,7 +7,7 @@ from typing import Final
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
 from mailraft.sieve.matching import MATCH_TAGS, Matcher
-from mailraft.sieve.runtime import Condition, Runtime
+from mailraft.sieve.runtime import Condition, SieveRuntime
 from mailraft.sieve.scanners import SPAMTEST_MAX, VIRUSTEST_MAX, rate_message
 
 _VALUE: Final = Parameter("value", Kind.STRING)
@@ -22,7 +22,7 @@ def _compile_scanner_test(call: Call) -> Condition:
     low, high = (0, 100) if call.has(":percent") else (1, highest)
     matcher = Matcher(call, call.strings(_VALUE.name))
 
-    def compare(runtime: Runtime) -> bool:
+    def compare(runtime: SieveRuntime) -> bool:
         if name not in runtime.message_cache:
             settings = runtime.context.settings
             scanners = settings.virus_scanners if name == "virustest" else settings.spam_scanners

@@ -13,7 +13,7 @@ from mailraft.sieve.addresses import check_author, normalize_outgoing_address
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
 from mailraft.sieve.errors import ScriptError
-from mailraft.sieve.runtime import Runtime, Statement
+from mailraft.sieve.runtime import SieveRuntime, Statement
 from mailraft.sieve.text import replace_invalid_octets, to_octets
 from mailraft.sieve.values import Value
 
@@ -42,7 +42,7 @@ def _compile_vacation(call: Call) -> Statement:
     elif call.has(":seconds"):
         period_s = call.number(":seconds")
 
-    def vacation(runtime: Runtime) -> None:
+    def vacation(runtime: SieveRuntime) -> None:
         settings = runtime.context.settings
         interval_s = settings.vacation_default_period_s if period_s is None else period_s
         interval_s = max(interval_s, settings.vacation_min_period_s)
@@ -81,7 +81,7 @@ def _extract_address(text: str) -> str:
         return replace_invalid_octets(text)
 
 
-def _get_optional(value: Value[str] | None, runtime: Runtime) -> str | None:
+def _get_optional(value: Value[str] | None, runtime: SieveRuntime) -> str | None:
     return None if value is None else value.get(runtime)
 
 

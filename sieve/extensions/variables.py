@@ -10,7 +10,7 @@ from urllib.parse import quote_from_bytes
 from mailraft.sieve.call import Call
 from mailraft.sieve.definitions import Definition, Extension, Kind, Parameter, Tag
 from mailraft.sieve.matching import KEYS, MATCH_TAGS, Matcher
-from mailraft.sieve.runtime import Condition, Runtime, Statement
+from mailraft.sieve.runtime import Condition, SieveRuntime, Statement
 from mailraft.sieve.text import from_octets, to_octets, truncate
 
 VARIABLE_NAME: Final = Parameter("variable name", Kind.STRING)
@@ -32,12 +32,12 @@ _REGEX_SPECIALS: Final = re.compile(r"[*?\\.\[\](){}+^$|]")
 _CHARS_PER_STEP: Final = 32
 
 
-def compile_assignment(call: Call) -> Callable[[Runtime, str], None]:
+def compile_assignment(call: Call) -> Callable[[SieveRuntime, str], None]:
     """Return a function that applies the MODIFIER_TAGS of a call and sets its VARIABLE_NAME."""
     variable = call.variable(VARIABLE_NAME.name)
     modifiers = [tag.name for tag in MODIFIER_TAGS if call.has(tag.name)]
 
-    def assign(runtime: Runtime, value: str) -> None:
+    def assign(runtime: SieveRuntime, value: str) -> None:
         max_bytes = runtime.context.limits.max_variable_bytes
         for modifier in modifiers:
             value = truncate(value, max_bytes)

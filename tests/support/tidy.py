@@ -44,6 +44,14 @@ ENTRY_POINTS = {
     "mailraft.cluster.setup.quorum": "the check that the installer runs before a node restarts",
 }
 
+# The public class names that still have two meanings, with their modules. Do not add to this list.
+# `Store` is exported by mailraft.sieve, and the reports of a script's actions show its name.
+AMBIGUOUS_CLASSES = {
+    "Store": ("mailraft.node.engine.store", "mailraft.sieve.actions"),
+}
+# The classes of the blocking client mirror those of the asynchronous one.
+_BLOCKING_CLIENT = ("mailraft.client.sync",)
+
 _RANDOMNESS_ADVICE = "take IDs and randomness from the command, or inject a seeded Random"
 
 # In rocksdict, these iterators end silently on corruption. Mark the line if the object is a dict.
@@ -191,6 +199,20 @@ def find_unused_modules(all_modules: Iterable[Module]) -> Iterator[str]:
                 f"{module.path}: {module.name} is never imported: use it, remove it, or list it "
                 "in tidy.ENTRY_POINTS"
             )
+
+
+def find_ambiguous_classes(all_modules: Iterable[Module]) -> Iterator[str]:
+    """Report public class names that the product defines in more than one module."""
+    definitions: dict[str, list[str]] = {}
+    for module in all_modules:
+        if _find_package(module.name) is None or _is_within(module.name, _BLOCKING_CLIENT):
+            continue
+        for node in module.tree.body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                definitions.setdefault(node.name, []).append(module.name)
+    for name, found in sorted(definitions.items()):
+        if len(found) > 1 and set(found) != set(AMBIGUOUS_CLASSES.get(name, ())):
+            yield f"the class {name} is defined in {' and '.join(found)}: rename one of them"
 
 
 def find_unlisted_packages(all_modules: Iterable[Module], listed: Iterable[str]) -> Iterator[str]:

@@ -21,7 +21,7 @@ from mailraft.client import AsyncClient
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
 from mailraft.cluster.backup.restoring.preview import MailboxPreview, preview_mailboxes
-from mailraft.cluster.backup.restoring.snapshot_source import SnapshotSource
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.v1 import account_pb2, cluster_pb2, message_pb2
 from mailraft.wire import tokens
 from mailraft.wire.slots import compute_slot
@@ -56,7 +56,7 @@ def find_shard(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:
 
 async def write_account(
     target: RestoreTarget,
-    source: SnapshotSource,
+    source: BackupSnapshotSource,
     account: account_pb2.Account,
     policy: CopyPolicy,
     *,
@@ -101,7 +101,7 @@ async def write_account(
 
 
 async def preview_new_account(
-    source: SnapshotSource, name: str, policy: CopyPolicy, *, with_subjects: bool
+    source: BackupSnapshotSource, name: str, policy: CopyPolicy, *, with_subjects: bool
 ) -> AccountRestoreResult:
     """Return what a restore would write into an account that does not exist yet."""
     result = AccountRestoreResult(name, len(source.mailboxes))

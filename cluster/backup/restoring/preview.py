@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from mailraft.accounts.copy.index import CopyIndex
 from mailraft.client import paths
-from mailraft.cluster.backup.restoring.snapshot_source import SnapshotSource
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.v1 import message_pb2
 
 SUBJECTS_PER_MAILBOX_MAX = 20
@@ -21,7 +21,7 @@ class MailboxPreview:
     subjects: list[str] = field(default_factory=list)  # Those of the first messages, in UID order.
 
 
-def preview_mailboxes(source: SnapshotSource, index: CopyIndex) -> list[MailboxPreview]:
+def preview_mailboxes(source: BackupSnapshotSource, index: CopyIndex) -> list[MailboxPreview]:
     """Describe the pending memberships in an index, sorted by the paths of their mailboxes."""
     names, previews = paths.split_paths(source.mailboxes), []
     for mailbox_id in sorted(source.selected, key=names.__getitem__):

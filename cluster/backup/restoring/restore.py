@@ -37,7 +37,7 @@ from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
 from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_logins
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
-from mailraft.cluster.backup.restoring.snapshot_source import SnapshotSource
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
@@ -141,7 +141,7 @@ async def restore_account(
         snapshot = read_account(shard, account_id)
         if snapshot is None:
             raise AccountAbsentAtTimeError(f"account {account_id!r} did not exist at that time")
-        source = SnapshotSource(snapshot, mailbox)
+        source = BackupSnapshotSource(snapshot, mailbox)
         same_cluster = target.map.cluster_id == cluster_id
         live = await _find_account(target.client, name)
         # IDs are comparable only within the same incarnation of the account.
@@ -273,7 +273,7 @@ async def _restore_shard(
                 totals,
                 await _restore_one(
                     target,
-                    SnapshotSource(snapshot),
+                    BackupSnapshotSource(snapshot),
                     policy,
                     dry_run=dry_run,
                     on_progress=on_progress,
@@ -296,7 +296,7 @@ async def _restore_shard(
 
 async def _restore_one(
     target: RestoreTarget,
-    source: SnapshotSource,
+    source: BackupSnapshotSource,
     policy: CopyPolicy,
     *,
     dry_run: bool,

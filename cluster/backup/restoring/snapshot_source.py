@@ -28,7 +28,7 @@ class MailboxAbsentAtTimeError(ClusterError):
     reason = "NO_MAILBOX_THEN"
 
 
-class SnapshotSource:
+class BackupSnapshotSource:
     """An account as it was at one time.
 
     With `mailbox`, a path such as Projects/2026, the source has only the messages of that mailbox

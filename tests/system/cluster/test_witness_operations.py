@@ -88,7 +88,7 @@ async def test_the_tools_know_the_witness(site: Site, tmp_path: Path) -> None:
     assert "witness" in await site.run("shard", "transfer-leader", "s1", "--to", "n3", expect=4)
     assert "hosts" in await site.run("node", "decommission", "n2", expect=1)
     async with NodePool(site.cluster.map, site.cluster.credentials("node-1")) as pool:
-        assert await quorum.check(pool, 1) == quorum.Verdict()
+        assert await quorum.check(pool, 1) == quorum.QuorumVerdict()
 
 
 async def test_nodes_are_replaced_and_the_witness_is_promoted(site: Site) -> None:

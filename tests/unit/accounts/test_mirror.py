@@ -13,7 +13,7 @@ from intercepted_calls import Killed, intercept_calls, kill_at_call
 from mailraft.accounts.copy import journal, messages, quota
 from mailraft.accounts.copy.mirror import AccountMirror, CopySupersededError, finish_handover
 from mailraft.accounts.copy.target import read_state
-from mailraft.accounts.queue.entries import Entry, now_ms
+from mailraft.accounts.queue.entries import QueueEntry, now_ms
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument, errors
 from random_user import RandomUser, read_contents
 
@@ -195,7 +195,7 @@ async def test_an_older_mirror_cannot_write(client, change, is_finished):
 
 async def test_queued_mail_is_released_without_its_source(client):
     """The copy of a queued mail has no due time until the handover, and then the original one."""
-    entry = Entry(now_ms(), "nonce", size_bytes=4, chunks=1).encode()
+    entry = QueueEntry(now_ms(), "nonce", size_bytes=4, chunks=1).encode()
     queue = [PutDocument("queue/smtp/1", entry, due_time_ms=5), PutDocument("queue/smtp/1/0")]
     await client.write_documents("old", queue)
     with await open_mirror(client) as mirror:

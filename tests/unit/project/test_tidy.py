@@ -33,6 +33,7 @@ def check_packages(all_modules: Iterable[Module]) -> Iterator[str]:
         tidy.find_unseeded_randomness,
         tidy.find_banned_methods,
         tidy.find_unused_modules,
+        tidy.find_ambiguous_classes,
         check_packages,
     ],
 )
@@ -89,6 +90,22 @@ BAD: list[tuple[Check, str, str, str]] = [
 def test_violation_is_reported(check: Check, name: str, text: str, instead: str) -> None:
     """Every rule reports the code that it forbids, together with a remedy."""
     assert any(instead in complaint for complaint in check([build_module(name, text)]))
+
+
+@pytest.mark.parametrize(
+    ("name", "other_module", "is_reported"),
+    [
+        ("Cursor", "mailraft.gateway.other", True),
+        ("_Cursor", "mailraft.gateway.other", False),
+        ("Cursor", "tests.support.other", False),
+        ("Store", "mailraft.sieve.actions", False),
+        ("Store", "mailraft.gateway.other", True),
+    ],
+)
+def test_a_class_name_has_one_meaning(name: str, other_module: str, is_reported: bool) -> None:
+    """A second public class of a name is reported, unless that pair is a known exception."""
+    modules = [build_module(each, f"class {name}: ...") for each in (STORE, other_module)]
+    assert bool(list(tidy.find_ambiguous_classes(modules))) == is_reported
 
 
 GOOD: list[tuple[Check, str, str]] = [

@@ -23,7 +23,7 @@ from mailraft.gateway.outgoing.vacation import compose_vacation
 from mailraft.sieve.definitions import Extension
 from mailraft.sieve.extensions import EXTENSIONS
 from mailraft.sieve.flags import get_default_flags
-from mailraft.sieve.runtime import Runtime
+from mailraft.sieve.runtime import SieveRuntime
 from mailraft.sieve.text import to_octets
 
 _DEFAULT_MESSAGE = (
@@ -64,7 +64,7 @@ class Session:
             load_script=self._load_included,
             list_mailboxes=lambda: [sieve.MailboxInfo(name) for name in self._mailboxes],
         )
-        self.runtime = Runtime(sieve.Message.from_bytes(b""), context)
+        self.runtime = SieveRuntime(sieve.Message.from_bytes(b""), context)
         self._select(_DEFAULT_MESSAGE)
 
     def add_extension(self, extension: Extension) -> None:
@@ -91,7 +91,7 @@ class Session:
 
     def reset_result(self) -> None:
         """Forget the actions and the mail that has been sent."""
-        self.runtime.actions = Runtime(self.runtime.message, self.runtime.context).actions
+        self.runtime.actions = SieveRuntime(self.runtime.message, self.runtime.context).actions
         self._result, self._executed, self._sent = None, [], []
 
     def compile_file(self, path: str) -> bool:

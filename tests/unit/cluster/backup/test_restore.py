@@ -33,7 +33,7 @@ from mailraft.cluster.backup.restoring.restore import (
     restore_account,
     restore_cluster,
 )
-from mailraft.cluster.backup.restoring.snapshot_source import SnapshotSource
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.consensus.forcing import FORCED_VERSION
@@ -132,7 +132,7 @@ async def restore_in_place(
         target.nodes.fetch_contents if reports_hashes else mock.AsyncMock(return_value=None)
     )
     with mock.patch.object(target.nodes, "fetch_contents", fetch_contents):
-        return await write_account(target, SnapshotSource(snapshot), account, policy)
+        return await write_account(target, BackupSnapshotSource(snapshot), account, policy)
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.copy.documents import DocumentWriter
 from mailraft.accounts.copy.mirror import AccountMirror
 from mailraft.accounts.lessons import Verdict, build_entry_ref, store_lessons
-from mailraft.accounts.queue.entries import Entry, now_ms
+from mailraft.accounts.queue.entries import QueueEntry, now_ms
 from mailraft.accounts.renaming import protocol as rename
 from mailraft.client import (
     AsyncClient,
@@ -41,7 +41,7 @@ from mailraft.node.engine import keys
 from mailraft.wire.credentials import Insecure
 
 LATER_MS = now_ms() + 86_400_000
-ENTRY = Entry(now_ms(), "nonce", size_bytes=4, chunks=1)
+ENTRY = QueueEntry(now_ms(), "nonce", size_bytes=4, chunks=1)
 SCRIPTS = {"sieve/active": b"a", "sieve/scripts/a": b"keep;"}
 MEMORY = {"sieve/vacation/1": b"", "sieve/duplicate/1": b""}
 PORTABLE = {**SCRIPTS, **MEMORY, "webmail/settings": b"\xff"}

@@ -30,7 +30,7 @@ def _make_map(*hosts: int) -> cluster_pb2.ClusterMap:
 
 def _judge(
     hosts: int, positions: dict[int, Position], leaderless: range = range(0)
-) -> quorum.Verdict:
+) -> quorum.QuorumVerdict:
     sample = {(shard, node): each for shard in range(3) for node, each in positions.items()}
     return quorum.judge(_make_map(*range(1, hosts + 1)), 1, sample, sample, leaderless)
 
@@ -77,10 +77,10 @@ async def test_each_check_uses_the_current_map(monkeypatch: pytest.MonkeyPatch) 
     """A replica that moves away during the wait does not block the restart forever."""
     current = _make_map(1, 2, 3)
 
-    async def check(pool: NodePool, _node: int) -> quorum.Verdict:
+    async def check(pool: NodePool, _node: int) -> quorum.QuorumVerdict:
         nonlocal current
         current = _make_map(1, 2, 3, 4)
-        return quorum.Verdict("" if len(pool.map.nodes) == 4 else "n3 does not respond")
+        return quorum.QuorumVerdict("" if len(pool.map.nodes) == 4 else "n3 does not respond")
 
     monkeypatch.setattr(quorum, "check", check)
     monkeypatch.setattr(quorum, "SLOT_S", 0.01)

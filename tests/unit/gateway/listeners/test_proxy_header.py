@@ -8,7 +8,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 import pytest
 
-from mailraft.gateway.listeners.peer import Peer
+from mailraft.gateway.listeners.peer import RemoteClient
 from mailraft.gateway.listeners.proxy_header import (
     V2_MAX_BYTES,
     ProxyHeaderError,
@@ -22,7 +22,7 @@ SEED = 33
 FULL_IPV6 = ":".join(["ffff"] * 8)
 
 
-def read(stream: bytes, rng: random.Random | None = None) -> tuple[Peer | None, bytes]:
+def read(stream: bytes, rng: random.Random | None = None) -> tuple[RemoteClient | None, bytes]:
     """Read a header as a listener does, and return its client and the bytes that remain."""
     taken = 0
     while missing := count_missing_bytes(stream[:taken]):
@@ -54,7 +54,10 @@ def read(stream: bytes, rng: random.Random | None = None) -> tuple[Peer | None, 
 def test_a_valid_header_names_its_client(header: bytes, client: tuple | None) -> None:
     """The client is read from both versions, and the bytes after the header are not touched."""
     assert starts_with_header(header)
-    assert read(header + b"\x16\x03") == (client and Peer(*client, proxied=True), b"\x16\x03")
+    assert read(header + b"\x16\x03") == (
+        client and RemoteClient(*client, proxied=True),
+        b"\x16\x03",
+    )
 
 
 @pytest.mark.parametrize(
@@ -101,7 +104,7 @@ def test_fuzzed_headers() -> None:
             for _ in range(rng.randrange(3))
         )
         header = rng.choice([build_v1(source, port), build_v2(source, port, tlvs)])
-        assert read(header + rest, rng) == (Peer(source, port, proxied=True), rest)
+        assert read(header + rest, rng) == (RemoteClient(source, port, proxied=True), rest)
         damaged = bytearray(header + rest)
         for _ in range(rng.randint(1, 3)):
             start = rng.randrange(len(header))
