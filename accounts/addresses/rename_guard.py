@@ -43,12 +43,8 @@ class DomainRenameGuard:
             return entry
         domain = ascii_domain(address.domain)
         if domains := await self._find_rename(directory, domain, use_cache=entry is not None):
-            old, new = domains
-            # In the old domain, only the name of a deleted account can be about to become an alias.
-            if domain == new or directory.was_deleted(address):
-                other = await directory.find(address._replace(domain=old if domain == new else new))
-                if _rank(other) > max(_rank(entry), _BARE):
-                    raise AddressMovingError(f"the domain {old} is being renamed to {new}")
+            if await _is_moving(directory, address, entry, *domains):
+                raise AddressMovingError(f"the domain {domains[0]} is being renamed")
         elif time.monotonic() - started_s > DOMAIN_INTENT_MAX_AGE_S:
             # A whole rename can have taken place during so slow a lookup.
             directory.forget_unused_names(address)
@@ -73,6 +69,27 @@ class DomainRenameGuard:
             self._checked_s.clear()
         self._checked_s[domain] = now_s
         return None
+
+
+async def _is_moving(
+    directory: AddressDirectory,
+    address: MailAddress,
+    entry: DirectoryEntry | None,
+    old: str,
+    new: str,
+) -> bool:
+    """Return whether the rename is about to give an address a better match than `entry`."""
+    is_new = ascii_domain(address.domain) == new
+    # In the old domain, only the name of a deleted account can be about to become an alias.
+    if not is_new and not directory.was_deleted(address):
+        return False
+    other = await directory.find(address._replace(domain=old if is_new else new))
+    if _rank(other) > max(_rank(entry), _BARE):
+        return True
+    if not is_new or entry is not None or await directory.find_catch_all(new):
+        return False
+    catch_all = await directory.find_catch_all(old)
+    return catch_all is not None and catch_all.targets != (f"@{new}",)
 
 
 def _rank(entry: DirectoryEntry | None) -> int:

@@ -34,7 +34,8 @@ class SourceMark(NamedTuple):
         match _parse(account, SOURCE_ATTRIBUTE):
             case {"new": str(new), "run_id": str(run_id)}:
                 return cls(new, run_id)
-        return None
+            case _:
+                return None
 
     def to_attribute(self) -> dict[str, str]:
         """Return the attribute that stores the mark."""
@@ -58,7 +59,8 @@ class CopyMark(NamedTuple):
         match _parse(account, COPY_ATTRIBUTE):
             case {"old": str(old), "incarnation": str(incarnation), "is_complete": bool(complete)}:
                 return cls(old, incarnation, complete)
-        return None
+            case _:
+                return None
 
     def to_attribute(self) -> dict[str, str]:
         """Return the attribute that stores the mark."""

@@ -17,8 +17,9 @@ import smtplib
 import sys
 import tempfile
 import time
+from asyncio.subprocess import PIPE, STDOUT
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -88,43 +89,44 @@ class Site:
             "postfix_policy_address": f"{ports.LOOPBACK}:{policy}",
         }
         settings.dump(path, values)
-        gateway = self._create_process(stack, name, "gateway", "--config", str(path))
+        words = ("gateway", "--config", str(path))
+        gateway = ChildProcess(name, words, self.cluster.logs_folder / f"{name}.log")
+        stack.push_async_callback(gateway.wait_stopped, 10)
+        stack.callback(gateway.terminate)
+        gateway.start()
         async with asyncio.timeout(120):
             while not all(map(ports.accepts, (lmtp, maps, policy))):
                 gateway.check_running()
                 await asyncio.sleep(0.1)
 
-    def _create_process(self, stack: AsyncExitStack, name: str, *words: str) -> ChildProcess:
-        child = ChildProcess(name, words, self.cluster.logs_folder / f"{name}.log")
-        stack.push_async_callback(child.wait_stopped, 10)
-        stack.callback(child.terminate)
-        child.start()
-        return child
-
-    async def rename(self, stack: AsyncExitStack, kills: int, rng: random.Random) -> int:
-        """Run the command until it ends by itself, and return how often it was killed.
+    async def rename(self, kills: int, rng: random.Random) -> tuple[int, int, str]:
+        """Run the command until it ends by itself. Return its kills, exit status and output.
 
         The first kill follows the first write, and the others come at random stages of progress.
         """
-        words = ("domain", "rename", OLD, NEW, "--yes", "--server", self._servers, "--insecure")
-        names = self.workload.accounts
-        milestones = [get_domain_intent_name(NEW)] + [
-            f"{each}@{OLD}" for each in sorted(rng.sample(names, min(kills, len(names))))
-        ]
+        server = self.cluster.address_of(self.cluster.nodes[0])
+        words = ("domain", "rename", OLD, NEW, "--yes", "--server", server, "--insecure")
+        intent = get_domain_intent_name(NEW)
+        # Each of these names becomes an alias during the rename.
+        users = sorted(rng.sample(self.workload.accounts, max(kills - 1, 0)))
+        milestones = [intent, *(f"{each}@{OLD}" for each in users)]
         for attempt in itertools.count():
-            command = self._create_process(stack, f"rename-{attempt}", *words)
-            while command.running:
-                await asyncio.sleep(0.05)
-                self.has_begun = self.has_begun or bool(
-                    await read_targets(self.client, milestones[0])
-                )
-                if attempt < kills and await read_targets(self.client, milestones[attempt]):
-                    await asyncio.sleep(rng.uniform(0, 1))
+            command = await asyncio.create_subprocess_exec(
+                Path(sys.executable).with_name("mailraft"), *words, stdout=PIPE, stderr=STDOUT
+            )
+            output = asyncio.create_task(command.communicate())
+            try:
+                while not (await asyncio.wait([output], timeout=0.05))[0]:
+                    self.has_begun = self.has_begun or bool(await read_targets(self.client, intent))
+                    if attempt < kills and await read_targets(self.client, milestones[attempt]):
+                        await asyncio.sleep(rng.uniform(0, 1))
+                        break
+                else:
+                    return attempt, command.returncode, output.result()[0].decode()
+            finally:
+                with suppress(ProcessLookupError):
                     command.kill()
-                    await command.wait_stopped(10)
-                    break
-            else:
-                return attempt
+                await output
         raise AssertionError("unreachable")
 
     async def send_steadily(self, interval_s: float, stopped: asyncio.Event) -> None:
@@ -191,7 +193,7 @@ async def run(directory: Path, arguments: argparse.Namespace) -> bool:
             for _ in range(SENDERS):
                 group.create_task(site.send_steadily(SENDERS / arguments.mails_per_s, stopped))
             started_s = time.monotonic()
-            kills = await site.rename(stack, arguments.kills, rng)
+            kills, status, output = await site.rename(arguments.kills, rng)
             duration_s = time.monotonic() - started_s
             await asyncio.sleep(2)
             stopped.set()
@@ -200,20 +202,21 @@ async def run(directory: Path, arguments: argparse.Namespace) -> bool:
         accounts = {each.account_id async for each in site.client.list_accounts()}
         unfinished, log = await list_unfinished(site.client), site.postfix.read_log()
     (site.cluster.logs_folder / "postfix.log").write_text(log)
-    print((site.cluster.logs_folder / f"rename-{kills}.log").read_text().splitlines()[-1])
+    print(output.splitlines()[-1])
     print(f"the rename took {duration_s:.0f} s, and was killed {kills} times")
     print(f"SMTP replies: {dict(site.replies)}; deferred by LMTP: {log.count('status=deferred')}")
     print(f"copies of mails: {expected.total()} expected, {found.total()} found")
     faults = {
+        "errors of the command": output.splitlines()[-5:] if status else [],
         "unfinished": [*unfinished, *(each for each in accounts if each.endswith(f"@{OLD}"))],
         "still queued": [f"{queued} mails"] * bool(queued),
-        "bounced": re.findall(r".*(?:status=bounced|reject: .*: 5\d\d ).*", log),
+        "bounced": re.findall(r"(?m)^.*(?:status=bounced|reject: .*: 5\d\d ).*", log),
         "lost": sorted(expected - found),
         "misfiled": sorted(found.keys() - expected.keys()),
         "duplicated": sorted(each for each in found - expected if each in expected),
     }
     for title, items in faults.items():
-        print(f"{title}: {len(items)}", *items[:20], sep="\n  ")
+        print(f"{title}: {len(items)}", *items[:10], sep="\n  ")
     return not any(faults.values())
 
 

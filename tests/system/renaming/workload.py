@@ -55,7 +55,7 @@ class Workload:
         """Return a recipient and a message. One user receives a fifth of all mail."""
         rng = self._random
         kind = rng.choices(("user", "busy", "list", "unknown"), (13, 4, 2, 1))[0]
-        domain = rng.choice((OLD, NEW)) if to_new_domain and kind != "unknown" else OLD
+        domain = rng.choice((OLD, NEW)) if to_new_domain else OLD
         if kind == "list":
             local_part = rng.choice(sorted(self._lists))
             owners = self._lists[local_part]

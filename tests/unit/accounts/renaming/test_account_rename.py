@@ -124,6 +124,7 @@ async def test_a_suspended_run_does_no_harm(site):
     await site.verify()
 
 
+@pytest.mark.slow
 async def test_a_rename_finishes_although_mail_arrives_before_every_write(site):
     """The freeze ends the race between deliveries and the conditional deletion."""
     await site.add("ann", "amy", 1)
@@ -146,6 +147,7 @@ async def test_the_freeze_of_a_killed_rename_expires(site, monkeypatch):
     await site.client.deliver(MAIL, ["ann"])
 
 
+@pytest.mark.slow
 async def test_old_names_stay_login_names(site):
     """A user with a forwarding alias keeps all names through several renames, and back."""
     await site.add("ann", "ann", 1)

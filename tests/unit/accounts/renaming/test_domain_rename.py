@@ -20,6 +20,9 @@ from renamed_site import DOMAINS, open_site, run_intercepted, run_until_killed, 
 
 OLD, NEW, THIRD = DOMAINS
 EXTERNAL = "someone@external.example"
+NAME_CHANGES = {
+    f"{each}Request" for each in ("CreateAccount", "DeleteAccount", "SetAlias", "DeleteAlias")
+}
 # These are the local parts of the domain, with the users who receive their mail.
 OWNERS = {
     "ann": ["ann", EXTERNAL],
@@ -74,8 +77,10 @@ async def send_to_all(site, *names, final=NEW, queue=False):
 async def check_all(site):
     """Assert that every address is deferred, or resolves to the accounts of its owners."""
     resolver = AddressResolver(site.client, DOMAINS)
-    addresses = [(f"{user}@{each}", OWNERS[user]) for user in OWNERS for each in (OLD, NEW)]
-    for address, owners in (*addresses, (f"nobody@{OLD}", ["Boss"])):
+    for (user, owners), domain in itertools.product(
+        (*OWNERS.items(), ("nobody", ["Boss"])), (OLD, NEW)
+    ):
+        address = f"{user}@{domain}"
         with suppress(rename_guard.AddressMovingError):
             found = [each.account_id for each in await resolver.find_destinations(address)]
             assert "dan" not in found, address
@@ -90,13 +95,17 @@ async def test_mail_reaches_its_owner_at_every_step(tmp_path, monkeypatch, level
     async with open_site(tmp_path, monkeypatch, level) as site:
         await populate(site)
 
-        async def probe(number):
-            if number > 0:
-                await check_all(site)
-            if number % 16 == 0:
-                await send_to_all(site, OLD, *[NEW] * (number > 0), queue=True)
+        numbers = itertools.count()
 
-        await run_with_writes(rename_domain(site.client, OLD, NEW), probe)
+        async def probe(request):
+            if type(request).__name__ in NAME_CHANGES:
+                if number := next(numbers):
+                    await check_all(site)
+                if number % 6 == 0:
+                    await send_to_all(site, OLD, *[NEW] * (number > 0), queue=True)
+
+        await run_intercepted(rename_domain(site.client, OLD, NEW), probe)
+        await check_all(site)
         await site.verify()
 
 
