@@ -118,6 +118,7 @@ class _NodeWithBucket(SimulatedNode):
             self.replicas,
             PackScrub(self.cold.context, self.replicas),
             lambda _: self.cold.shard,
+            cast("Any", self.cold.context.guard),
             lambda: feature_levels.LEVEL,
         )
         self.backup = BackupService(
