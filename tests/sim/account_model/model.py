@@ -10,7 +10,7 @@ import hashlib
 from dataclasses import dataclass, field
 
 from mailraft.accounts.scripts.store import AccountScripts
-from mailraft.client import AsyncClient, MailboxRole, paths
+from mailraft.client import AsyncClient, MailboxRole, MessageView, paths
 
 INBOX = ("INBOX",)
 DOCUMENTS = "notes/"
@@ -129,6 +129,6 @@ async def list_by_uid(client: AsyncClient, name: str, mailbox_id: str) -> list[t
     """Return the messages of a mailbox with their UIDs, in the order of the UIDs."""
     found = [
         (next(m.uid for m in each.memberships if m.mailbox_id == mailbox_id), each)
-        async for each in client.iter_messages(name, mailbox_id)
+        async for each in client.iter_messages(name, mailbox_id, view=MessageView.SUMMARY)
     ]
     return sorted(found, key=lambda pair: pair[0])

@@ -21,6 +21,7 @@ from tests.sim.account_model.model import AccountChecker, ModelAccount
 from tests.sim.account_model.user import User
 
 from filtered_mail import FilteringGateway
+from mailraft.accounts.addresses.rename_guard import AddressMovingError
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.renaming.domains import rename_domain
@@ -142,10 +143,12 @@ class Scenario:
             assert await self._resolver.find_login_account(address) == new, f"login as {address}"
 
     async def _learn_next_name(self) -> None:
-        """Use the new address from the first moment in which it reaches the user."""
+        """Use the new address from the first moment in which it reaches the user or is deferred."""
         name = self._next_name
-        is_new = name and name not in self.user.addresses
-        if is_new and await self._resolver.find_login_account(name):
+        if name and name not in self.user.addresses:
+            with suppress(AddressMovingError):
+                if not await self._resolver.find_login_account(name):
+                    return
             self.user.addresses.append(name)
 
     async def _change_quota(self) -> None:

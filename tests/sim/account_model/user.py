@@ -19,6 +19,7 @@ from tests.sim.account_model.model import (
 )
 
 from filtered_mail import DELIVERED, FilteringGateway
+from mailraft.accounts.addresses.rename_guard import AddressMovingError
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import (
@@ -87,10 +88,10 @@ class User:
                 self._ids = {path: key for key, path in paths.split_paths(listed).items()}
                 assert self._ids.keys() == self.model.mailboxes.keys(), f"{self._name}: {self._ids}"
                 return await getattr(self, f"_{kind}")(*arguments)
-            except (errors.AccountNotFoundError, errors.OverloadedError):
+            except (errors.AccountNotFoundError, errors.OverloadedError, AddressMovingError):
                 await asyncio.sleep(RETRY_PAUSE_S)
             except errors.OverQuotaError:
-                assert self._is_full(), "the quota refused a message although there is room"
+                assert self._is_full(), "the quota refused a message although it is not reached"
                 return None
         raise AssertionError(f"{kind} was refused {RETRIES_MAX} times")
 
@@ -119,7 +120,10 @@ class User:
         path = self._random.choice(filled)
         expected = list(self.model.mailboxes[path].messages)
         stored = await list_by_uid(self._mail, self._name, self._ids[path])
-        assert len(stored) == len(expected), f"{self._name} has {len(stored)} messages in {path}"
+        subjects = [each.derived.envelope.subject for _, each in stored]
+        assert subjects == [_get_subject(each.raw) for each in expected], (
+            f"{self._name} has {subjects} in {path}, not {[_get_subject(m.raw) for m in expected]}"
+        )
         # Users mostly work on new mail, which a running copy may not have seen yet.
         at = self._random.choice([-1, self._random.randrange(len(expected))])
         return path, expected[at], stored[at][1].id
@@ -138,6 +142,7 @@ class User:
                 raise errors.OverQuotaError(reply)
             assert reply.startswith("4"), f"mail for {local_part}@{domain} bounced: {reply}"
             self.deferrals += 1
+            self._note(f"defer {_get_subject(raw)} to {local_part}@{domain}: {reply}")
             await asyncio.sleep(RETRY_PAUSE_S)
         else:
             raise AssertionError(f"mail for {local_part}@{domain} is still deferred: {reply}")
