@@ -129,6 +129,6 @@ async def list_by_uid(client: AsyncClient, name: str, mailbox_id: str) -> list[t
     """Return the messages of a mailbox with their UIDs, in the order of the UIDs."""
     found = [
         (next(m.uid for m in each.memberships if m.mailbox_id == mailbox_id), each)
-        async for each in client.iter_messages(name, mailbox_id, view=MessageView.SUMMARY)
+        async for each in client.iter_messages(name, mailbox_id, view=MessageView.ENVELOPE)
     ]
     return sorted(found, key=lambda pair: pair[0])

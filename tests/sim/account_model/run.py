@@ -20,7 +20,7 @@ from pathlib import Path
 from tests.sim.account_model.scenario import DOMAINS, Scenario
 
 from filtered_mail import run_filtering_gateway
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, Consistency
 from three_nodes import ThreeNodes
 
 COMMANDS = 12
@@ -36,7 +36,13 @@ async def run_scenario(directory: Path, seed: int, commands: int, counts: Counte
         for number in (1, 2, 3):
             await nodes.start(number)
         addresses = [node.address for node in nodes.map.nodes]
-        client = AsyncClient(addresses, insecure=True, deadline_s=DEADLINE_S)
+        # The user must see what the gateways and the administrator wrote in other sessions.
+        client = AsyncClient(
+            addresses,
+            insecure=True,
+            deadline_s=DEADLINE_S,
+            reads={"consistency": Consistency.LINEARIZABLE},
+        )
         await stack.enter_async_context(client)
         gateways = [
             await stack.enter_async_context(run_filtering_gateway(address, domains=DOMAINS))
