@@ -106,6 +106,7 @@ async def test_rewriting_an_alias_does_not_revive_a_stale_target(store: AsyncCli
     await store.set_alias(INFO, ["alice", "bob"])
     await recreate(store)
     references = await AliasReferences.load(store)
-    assert await references.plan_rename("alice", "alicia") == []
+    # The old name becomes an alias, which the stale target must not reach.
+    assert [each.targets for each in await references.plan_rename("alice", "alicia")] == [["bob"]]
     [change] = await references.plan_rename("bob", "robert")
     assert change.targets == ["robert"]
