@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from mailraft.accounts import lessons
+from mailraft.accounts.addresses import former_names
 from mailraft.accounts.queue import entries
 from mailraft.accounts.scripts import memory
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT
@@ -82,6 +83,8 @@ KINDS: Final = (
     UIDLS := DataKind((saved_uidls.PREFIX,), _TRANSLATE, _TRANSLATE, _SKIP, _TRANSLATE),
     LESSONS := DataKind(_LEARNING_PREFIXES, _TRANSLATE, _SKIP, _SKIP, _SKIP),
     QUEUED_MAIL := DataKind((entries.PREFIX,), _HAND_OVER, _ON_REQUEST, _ON_REQUEST, _SKIP),
+    # Another account must not open for the tokens of this one.
+    FORMER_NAMES := DataKind((former_names.PREFIX,), _COPY, _ADD, _SKIP, _SKIP),
     JOURNAL := DataKind((JOURNAL_PREFIX,), _SKIP, _SKIP, _SKIP, _SKIP),
     RESTORE_MARKERS := DataKind((RESTORE_PREFIX,), _COPY, _SKIP, _SKIP, _SKIP),
     # The letter case of keywords is stored in attributes of the INBOX.

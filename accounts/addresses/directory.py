@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NamedTuple, Self
 
+from mailraft.accounts.addresses.former_names import is_former_name
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_intents import CopyMark
 from mailraft.accounts.addresses.syntax import (
@@ -28,6 +30,7 @@ FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 # name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0
 _READ_ATTEMPTS_MAX: Final = 3
+_FORMER_NAME_TARGETS_MAX: Final = 20  # A login reads at most this many targets of an old name.
 
 # This returns the ids of the accounts to which the external login back ends assign an address.
 RecipientLookup = Callable[[MailAddress], Awaitable[tuple[str, ...]]]
@@ -194,7 +197,8 @@ class AddressDirectory:
 
         Aliases and address extensions are not followed, because a user named `info` or `alice+x`
         must not gain access to the account `alice`. Nor does such a user get a new account, which
-        would take over that mail. Raises UnusableNameError.
+        would take over that mail. The exception is the name that an account had before a rename.
+        Raises UnusableNameError.
         """
         name = canonicalize(user_name, self._domains)
         address = MailAddress.parse(name)
@@ -211,6 +215,9 @@ class AddressDirectory:
             keys.append((address._replace(domain=self._domains[0]).to_unquoted(), ""))
         if entry := await self._search(keys, accounts_only=True):
             return entry
+        for key, _ in keys:
+            if entry := await self._find_renamed_account(key):
+                return entry
         if any(self._entries.get(each) for key in names for each in self._candidate_names(key)):
             raise UnusableNameError("a login back end has returned the name of an alias as a user")
         if self.delimiter.strip(address) != address:
@@ -221,6 +228,23 @@ class AddressDirectory:
                     )
         self._index.check_available()  # The account may exist in another letter case.
         return DirectoryEntry(name, is_account=True)
+
+    async def _find_renamed_account(self, name: str) -> DirectoryEntry | None:
+        """Return the account that had this name before a rename, if its alias still leads there."""
+        for former in self._candidate_names(name):
+            entry = self._entries.get(former)
+            pending = list(entry.targets) if entry and not entry.is_account else []
+            for target in itertools.islice(pending, _FORMER_NAME_TARGETS_MAX):
+                entry = await self.find(MailAddress.parse(target))
+                if entry is None:
+                    continue
+                if not entry.is_account:
+                    pending += entry.targets
+                elif await is_former_name(
+                    self._client, entry.name, former, self._deleted_ms.get(former, 0)
+                ):
+                    return entry._replace(extension="")
+        return None
 
     async def find_external(
         self, address: MailAddress, look_up: RecipientLookup

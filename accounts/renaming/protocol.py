@@ -17,6 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from mailraft.accounts.addresses.former_names import record_former_name
 from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark, without_marks
 from mailraft.accounts.addresses.resolver import DEPTH_MAX
 from mailraft.accounts.addresses.syntax import fold
@@ -398,8 +399,11 @@ class AccountRename:
             mark = CopyMark.read(account)
             if mark is None or await self._is_copying(mark):  # That would be a newer rename.
                 return account
+            client = self._client.for_incarnation(name, account.incarnation)
             if account.documents:
-                await finish_handover(self._client.for_incarnation(name, account.incarnation), name)
+                await finish_handover(client, name)
+            if mark.is_complete and self._level >= feature_levels.DOCUMENTS:
+                await record_former_name(client, name, mark.old)
             with contextlib.suppress(errors.EtagMismatchError):
                 await self._set_marks(account, {})
                 return account

@@ -10,6 +10,7 @@ from login_gateway import run_login_gateway
 from login_hook import HOOK_PASSWORD
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import with_forwarding
+from mailraft.accounts.renaming.account import rename_account
 from mailraft.gateway.auth.authenticator import (
     Accepted,
     Authenticator,
@@ -235,3 +236,29 @@ async def test_an_extension_does_not_hide_a_user(store, directory):
         directory.is_down = False
         assert await gateway.deliver("alice-maria@example.org") == 250
     assert await count_messages(store) == {"amaria": 1}
+
+
+async def test_an_old_name_opens_the_renamed_account(gateway, store):
+    """Back ends that still return the name from before one or two renames open the same account."""
+    assert await open_with_password(gateway, "bstone") == "bstone"
+    assert await open_with_token(gateway, "carl@example.org") == "carl"
+    for old, new in (("bstone", "bea.s"), ("carl", "carl.m"), ("carl.m", "carl.n")):
+        await rename_account(store, old, new)
+    assert await open_with_password(gateway, "bstone") == "bea.s"
+    assert await open_with_token(gateway, "bea@example.org") == "bea.s"
+    assert await open_with_token(gateway, "carl@example.org") == "carl.n"
+    assert await open_with_token(gateway, "carl.m@example.org") == "carl.n"
+
+
+async def test_a_reused_name_does_not_open_the_renamed_account(gateway, store):
+    """A later owner of the old name never opens the account to which that name now forwards."""
+    await store.create_account("carl")
+    await rename_account(store, "carl", "carl.m")
+    await store.delete_alias("carl")
+    await store.create_account("carl")
+    await store.delete_account("carl")
+    await store.set_alias("carl", ["carl.m"])
+    await store.set_alias("info", ["carl.m"])
+    refusal = await open_with_token(gateway, "info@example.org")
+    assert refusal != "carl.m"
+    assert await open_with_token(gateway, "carl@example.org") == refusal

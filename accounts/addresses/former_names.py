@@ -1,0 +1,39 @@
+"""Records the names that an account had before it was renamed.
+
+The alias that a rename leaves behind looks like one that forwards a former employee's mail to a
+colleague. Only this record lets a login back end or a token open the account under its old name.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from mailraft.client import AsyncClient, Consistency, PutDocument, errors
+
+PREFIX: Final = "former-names/"
+
+
+async def record_former_name(client: AsyncClient, account_id: str, name: str) -> None:
+    """Record that a rename has deleted the account `name` and moved its data to `account_id`."""
+    try:
+        await client.get_account(name, consistency=Consistency.LINEARIZABLE)
+    except errors.AccountNotFoundError as error:
+        deleted_ms = error.metadata.get("deleted_time_ms", "0")
+        await client.write_documents(account_id, [PutDocument(_locate(name), deleted_ms.encode())])
+
+
+async def is_former_name(client: AsyncClient, account_id: str, name: str, deleted_ms: int) -> bool:
+    """Return whether an account was the last one to have a name.
+
+    `deleted_ms` is the time at which the last account with that name was deleted. It is 0 in a
+    cluster that was restored since.
+    """
+    documents = await client.get_documents(
+        account_id, [_locate(name)], consistency=Consistency.LEASE
+    )
+    return any(not deleted_ms or each.content == b"%d" % deleted_ms for each in documents.values())
+
+
+def _locate(name: str) -> str:
+    return PREFIX + hashlib.sha256(name.encode()).hexdigest()
