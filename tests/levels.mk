@@ -4,14 +4,14 @@
 # CI runs these for each commit.
 COMMIT_SUITES := lint test test-slow smoke interop logins
 
-# These need only packages of Debian, and each runs with its default size.
+# These need only programs that a package manager installs, and each runs with its default size.
 NIGHTLY_SUITES := cluster faults witness-faults quorum backup cold-storage runbooks alerts doctor \
-	setup upgrade mail-clients migration rspamd roundtrip \
+	setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions \
 	sim disasters account-model readers sieve-faults imap-model imap-dovecot sieve-dovecot \
 	search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants
 
 # These need containers, a large server, or the source code of another project.
-RELEASE_SUITES := hosts imaptest sieve-suite sieve-distributions
+RELEASE_SUITES := hosts ceph object-lock imaptest sieve-suite sieve-distributions
 
 # Each slice is a part of a nightly suite that takes about a minute, with fixed seeds. CI runs one
 # of them. A comma separates the suite from its variables.

@@ -10,6 +10,7 @@ MINUTES ?= 60
 SEARCHES ?= 5000
 SCRIPTS ?= 2000
 MAILS ?= 5000
+ACCOUNTS ?= 2000
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
@@ -58,6 +59,20 @@ witness-faults: $(VENV) ## failures, replacement and promotion with two nodes an
 .PHONY: cold-storage
 cold-storage: $(VENV) ## kills, outages, deletion, recall and restores with cold bodies in SeaweedFS
 	@$(PYTEST) tests/system/cold -rs
+
+.PHONY: ceph
+ceph: $(VENV) ## back up, prune, restore and store cold bodies with Ceph RGW (needs ceph-mon, ceph-osd and radosgw)
+	@S3_PROVIDER=ceph $(PYTEST) tests/system/backup/test_bucket.py tests/system/cold \
+		tests/system/runbooks/test_cold_storage_shared.py
+
+.PHONY: object-lock
+object-lock: $(VENV) ## use buckets with Object Lock: backups in SeaweedFS, and cold storage in Ceph RGW
+	@S3_PROVIDER=seaweedfs-object-lock $(PYTEST) tests/system/backup/test_bucket.py
+	@S3_PROVIDER=ceph-object-lock $(PYTEST) tests/system/runbooks/test_cold_storage_shared.py
+
+.PHONY: lowest-versions
+lowest-versions: $(VENV) ## test the oldest dependencies that pyproject.toml allows
+	@$(BIN)/python tools/lowest_versions.py
 
 .PHONY: quorum
 quorum: $(VENV) ## every consistency level under faults, with a check of the recorded histories
@@ -159,6 +174,10 @@ readers: $(VENV) ## check random API calls against a model while processes are k
 .PHONY: account-model
 account-model: $(VENV) ## check renames and restores against a model, with deliveries and kills (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.account_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: domain-rename
+domain-rename: $(VENV) ## rename a domain behind Postfix under steady delivery, with kills (root; ACCOUNTS, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.renaming.run --accounts $(ACCOUNTS) $(if $(SEED),--seed $(SEED))
 
 .PHONY: sieve-faults
 sieve-faults: $(VENV) ## filter, redirect and answer mail behind Postfix while processes are killed (root; MAILS, SEED)
