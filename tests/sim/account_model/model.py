@@ -91,6 +91,7 @@ class AccountChecker:
         assert stored == model.documents, f"documents of {name}: {stored} != {model.documents}"
         account = await self._client.get_account(name)
         assert account.quota.max_messages == model.max_messages, f"quota of {name}: {account.quota}"
+        assert account.usage.messages == model.count_messages(), f"usage of {name}: {account.usage}"
         if is_owner:
             assert await self._client.export_passwords(name) == model.passwords, "passwords"
 

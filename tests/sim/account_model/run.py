@@ -44,8 +44,10 @@ async def run_scenario(directory: Path, seed: int, commands: int, counts: Counte
             reads={"consistency": Consistency.LINEARIZABLE},
         )
         await stack.enter_async_context(client)
+        # A quota warning would be a message that the model does not have.
+        options = {"domains": DOMAINS, "quota_warning_percentages": ()}
         gateways = [
-            await stack.enter_async_context(run_filtering_gateway(address, domains=DOMAINS))
+            await stack.enter_async_context(run_filtering_gateway(address, **options))
             for address in addresses[:2]
         ]
         scenario = Scenario(nodes, client, gateways, directory, seed, counts)

@@ -88,6 +88,7 @@ async def check_all(site):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("level", [4, 5])
 async def test_mail_reaches_its_owner_at_every_step(tmp_path, monkeypatch, level):
     """From the first write on, no mail bounces or reaches the catch-all or another person."""
