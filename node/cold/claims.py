@@ -185,10 +185,14 @@ class ClaimKeeper:
         claim = self._get_claim(session)
         claim.is_exclusive = False
         own, foreign = await _classify_markers(session, markers)
+        if not _read_shard(session).history:
+            # After a forced recovery, the collector waits for a majority of the nodes' clocks.
+            begin = cold_pb2.BeginHistory(history=session.context.random_bytes(names.ID_BYTES))
+            await session.propose(cold_pb2.ColdCommand(begin_history=begin))
         shard = _read_shard(session)
         if shard.is_detaching and not shard.packs:
             await self._release(session, bucket, own)
-        elif shard.earlier_histories and shard.history not in (b"", shard.claim_history):
+        elif shard.earlier_histories and shard.history != shard.claim_history:
             # A forced recovery may have lost the entries of this cluster's own latest claims.
             await self._replace_foreign(session, bucket, own, foreign)
         elif shard.history:

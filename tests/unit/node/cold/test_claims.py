@@ -170,6 +170,14 @@ async def test_a_forced_recovery_raises_no_alarm(original: Leader) -> None:
     assert not survivor.list_objects()
 
 
+async def test_a_survivor_deletes_without_its_collector(original: Leader) -> None:
+    """`unsafe drop-packs` works after a forced recovery, before any background work has run."""
+    survivor, unknown = Leader(original.force()), original.move(1)
+    survivor.keeper.response_wait_s = 0.0
+    await objects.delete(survivor, [unknown], "swept")
+    assert unknown not in survivor.objects
+
+
 async def test_a_takeover_needs_a_stopped_copy(original: Leader) -> None:
     """After `cold claim`, a running copy renews its claim, whereas a destroyed one does not."""
     staging, packs = Leader(original), original.list_objects()
