@@ -99,7 +99,8 @@ class ClaimKeeper:
                 for each in replicas
                 if each.leadership.leading and not each.stopped
             ]
-            self._claims = {each.group: self._get_claim(each) for each in sessions}
+            # A shard that is not maintained now keeps its claim, on which an operator may wait.
+            self._claims = {key: e for key, e in self._claims.items() if not e.replica.stopped}
             sessions = [each for each in sessions if _needs_claim(_read_shard(each))]
             if not sessions:
                 return

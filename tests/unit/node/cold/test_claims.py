@@ -173,7 +173,10 @@ async def test_a_forced_recovery_raises_no_alarm(original: Leader) -> None:
 async def test_a_survivor_deletes_without_its_collector(original: Leader) -> None:
     """`unsafe drop-packs` works after a forced recovery, before any background work has run."""
     survivor, unknown = Leader(original.force()), original.move(1)
-    survivor.keeper.response_wait_s = 0.0
+    assert not await survivor.keeper.expects_exclusive_use(survivor)
+    await survivor.keeper.check_all(survivor.context, [])
+    survivor.now_s += claims.RESPONSE_WAIT_S
+    assert await survivor.keeper.expects_exclusive_use(survivor)
     await objects.delete(survivor, [unknown], "swept")
     assert unknown not in survivor.objects
 
