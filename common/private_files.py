@@ -20,10 +20,10 @@ def opener(path: str, flags: int) -> int:
 
 def make_directory(path: Path) -> None:
     """Create the directory and any missing parents durably, with mode 0700."""
-    for each in (*reversed(path.parents), path):
-        if not each.is_dir():
-            each.mkdir(mode=0o700, exist_ok=True)
-            sync_directory(each.parent)
+    missing = list(itertools.takewhile(lambda each: not each.is_dir(), (path, *path.parents)))
+    for each in reversed(missing):
+        each.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(each.parent)
 
 
 def replace(

@@ -69,7 +69,7 @@ def pytest_make_collect_report():
 
 def _fail_if_skipped(report):
     is_skipped = report.skipped and not hasattr(report, "wasxfail")
-    if is_skipped and os.environ.get("MAILRAFT_TESTS_FORBID_SKIPS"):
+    if is_skipped and os.environ.get("FORBID_SKIPPED_TESTS"):
         reason = report.longrepr[2].removeprefix("Skipped: ")
         # No installation can make such a test run.
         if not reason.startswith("not applicable: "):

@@ -26,7 +26,10 @@ else:
 NODES = 3
 # The checkout from which this interpreter imports mailraft.
 TREE = Path(client.__file__).resolve().parents[1]
-PACKAGES = ("proto", "wire", "mime", "node", "router", "client", "gateway", "cluster")
+PACKAGES = (
+    *("proto", "wire", "mime", "sieve", "common", "objects", "passwords", "node", "router"),
+    *("client", "accounts", "migrate", "gateway", "cluster"),
+)
 # The daily scrub would begin a minute after the start, in the middle of some system's slice.
 NO_SCRUB = {"scrub_bytes_per_s": 0}
 BALANCE_DEADLINE_S, BALANCE_POLL_S = 30.0, 0.1

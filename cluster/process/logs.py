@@ -16,6 +16,8 @@ from mailraft.cluster.process.settings import Component, LogFormat
 from mailraft.gateway.maillog import lines
 from mailraft.wire.server import call_stats
 
+# The level of a component also applies to these packages, which have no setting of their own.
+_FURTHER_PACKAGES = {"gateway": ("accounts",), "cluster": ("migrate",), "wire": ("objects",)}
 # Tracebacks omit local variables, which structlog includes by default, because they may contain
 # mail.
 _TRACEBACKS = structlog.processors.ExceptionRenderer(
@@ -88,7 +90,8 @@ def configure(
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
     for component, component_level in (levels or {}).items():
-        logging.getLogger(f"mailraft.{component}").setLevel(component_level.upper())
+        for package in (component, *_FURTHER_PACKAGES.get(component, ())):
+            logging.getLogger(f"mailraft.{package}").setLevel(component_level.upper())
     structlog.contextvars.bind_contextvars(**context)
 
 

@@ -163,7 +163,7 @@ async def update(
 
     Example: mailraft account update alice --max-bytes 10G
 
-    Example: mailraft account update --match '*@example.org' --max-bytes 10G --yes
+    Example: mailraft account update --match '*@example.org' --max-bytes 10G
     """
     from mailraft.accounts.management import AccountLimits, update_limits
 

@@ -32,7 +32,7 @@ def test_reasons_for_ignored_files(start: bytes, key: str) -> None:
 
 def test_every_mapped_reason_is_in_use() -> None:
     """Rewording a reason without updating the table would change its key, and fails here."""
-    package = Path(released_texts.__file__).parent / "migrate"
+    package = Path(released_texts.__file__).parents[1] / "migrate"
     source = "".join(each.read_text() for each in package.rglob("*.py"))
     for template in released_texts.IMPORT_REASONS:
         assert all(part in source for part in template.split("{}")), template

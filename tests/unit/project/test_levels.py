@@ -53,7 +53,7 @@ def test_a_missing_program_fails_where_skips_are_forbidden(tmp_path):
         "def test_marker(): pass\n"
         "def test_other(): pytest.skip('not applicable: no corpus is given')\n"
     )
-    environment = {"MAILRAFT_TESTS_FORBID_SKIPS": "1", "PYTHONPATH": str(ROOT / "tests/support")}
+    environment = {"FORBID_SKIPPED_TESTS": "1", "PYTHONPATH": str(ROOT / "tests/support")}
     result = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:locust"],
         cwd=tmp_path,

@@ -18,6 +18,7 @@ READ_ONLY = {
     *("locate", "top", "hot", "slow-log", "version", "node list", "node status", "account show"),
     *(
         "account log-name",
+        "account renames",
         "account resolve",
         "mail list",
         "mail fetch",
