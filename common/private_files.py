@@ -52,6 +52,12 @@ def replace(
     sync_directory(path.parent)
 
 
+def remove_temporary_files(directory: Path) -> None:
+    """Remove what a killed `replace` has left. No other process may be writing to the directory."""
+    for each in directory.glob(".*." + "[0-9a-f]" * 16):
+        each.unlink()
+
+
 def sync_directory(directory: Path) -> None:
     """Flush a directory to disk, so that changes to its entries survive a power failure."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)

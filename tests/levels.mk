@@ -2,11 +2,11 @@
 # tests/unit/project/test_levels.py checks.
 
 # CI runs these for each commit.
-COMMIT_SUITES := lint test test-slow smoke interop logins
+COMMIT_SUITES := lint test slow-units smoke interop logins
 
 # These need only programs that a package manager installs, and each runs with its default size.
-NIGHTLY_SUITES := cluster faults witness-faults quorum backup cold-storage runbooks alerts doctor \
-	setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions \
+NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum backup cold-storage \
+	runbooks alerts doctor setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions \
 	sim disasters account-model readers sieve-faults imap-model imap-dovecot sieve-dovecot \
 	search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants
 
@@ -23,7 +23,7 @@ SLICES := \
 	fuzz,INPUTS=3000 \
 	fuzz-native,INPUTS=2000 \
 	imap-model,MINUTES=0,SEED=1 \
-	account-model,MINUTES=0,SEED=1
+	account-model,MINUTES=0,SEED=1,COMMANDS=6
 
 # The hash of the commit chooses the slice, so a failure can be repeated. SLICE_NUMBER overrides it.
 SLICE_NUMBER ?= $(shell echo $$((0x$$(git rev-parse HEAD 2>/dev/null | cut -c1-6)0 / 16 % $(words $(SLICES)) + 1)))

@@ -36,9 +36,26 @@ run_tests = failed=0; \
 
 # ---- Suites --------------------------------------------------------------------------------------
 
+# The next three suites have the tests that `make test` leaves out because they are marked slow.
 .PHONY: test-slow
-test-slow: $(VENV) ## the tests that `make test` leaves out because they are marked slow
-	@$(call run_tests,slow)
+test-slow: slow-units slow-models slow-cluster
+
+.PHONY: slow-units
+slow-units: $(VENV) ## the slow unit tests, and the slow tests of access control
+	@$(PYTEST) -m slow tests/unit tests/golden tests/contract/security --numprocesses $(WORKERS)
+
+.PHONY: slow-models
+slow-models: $(VENV) ## the slow contract tests and simulations, with fixed seeds
+	@$(PYTEST) -m slow tests/contract tests/sim --ignore tests/contract/security --numprocesses $(WORKERS)
+
+.PHONY: slow-cluster
+slow-cluster: $(VENV) ## the slow ones among the short tests of real processes
+	@$(PYTEST) -m slow $(CLUSTER_TESTS)
+
+# The upgrade tests would do this by themselves. CI does it earlier, beside `make venv`.
+.PHONY: last-release
+last-release:
+	@PYTHONPATH=tools "$(PYTHON)" -c 'from tests.compat.upgrade import release; release.install_release()'
 
 .PHONY: smoke
 smoke: $(VENV) ## a short selection from the fault, quorum, backup, cold storage and upgrade suites
@@ -173,7 +190,8 @@ readers: $(VENV) ## check random API calls against a model while processes are k
 
 .PHONY: account-model
 account-model: $(VENV) ## check renames and restores against a model, with deliveries and kills (MINUTES, SEED)
-	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.account_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.account_model.run --minutes $(MINUTES) \
+		$(if $(SEED),--seed $(SEED)) $(if $(COMMANDS),--commands $(COMMANDS))
 
 .PHONY: domain-rename
 domain-rename: $(VENV) ## rename a domain behind Postfix under steady delivery, with kills (root; ACCOUNTS, SEED)

@@ -233,6 +233,7 @@ def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
     _load_authority(folder)
     if not dry_run:
         _restore_backups(folder)
+        private_files.remove_temporary_files(folder)
     created = []
     for info in inspect(folder):
         role = parse_role(info.role)
@@ -264,6 +265,8 @@ def roll(folder: Path, step: Step, *, dry_run: bool = False) -> list[str]:
     """
     path = folder / f"{CA_NAME}.pem"
     next_authority, trusted = _read(folder, _NEXT), _load_trusted(folder)
+    if not dry_run:
+        private_files.remove_temporary_files(folder)  # They may contain a retired key.
     is_next_trusted = next_authority is not None and next_authority.certificate in trusted
     if step is Step.SIGN:
         if next_authority is None or not is_next_trusted:

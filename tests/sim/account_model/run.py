@@ -17,7 +17,7 @@ from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from tests.sim.account_model.scenario import DOMAINS, Scenario
+from tests.sim.account_model.scenario import CALL_DEADLINE_S, DOMAINS, Scenario
 
 from filtered_mail import run_filtering_gateway
 from mailraft.client import AsyncClient, Consistency
@@ -25,7 +25,6 @@ from three_nodes import ThreeNodes
 
 COMMANDS = 12
 LOG_LINES = 50
-DEADLINE_S = 60.0  # A killed rename can block the account's writes for half of this time.
 
 
 async def run_scenario(directory: Path, seed: int, commands: int, counts: Counter) -> str:
@@ -40,7 +39,7 @@ async def run_scenario(directory: Path, seed: int, commands: int, counts: Counte
         client = AsyncClient(
             addresses,
             insecure=True,
-            deadline_s=DEADLINE_S,
+            deadline_s=CALL_DEADLINE_S,
             reads={"consistency": Consistency.LINEARIZABLE},
         )
         await stack.enter_async_context(client)

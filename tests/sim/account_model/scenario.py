@@ -37,6 +37,7 @@ DOMAINS = [f"d{number}.example" for number in range(40)]
 KILLS_MAX = 4  # The command runs to its end after this many kills.
 TURN_S = 0.25  # A command waits this long for a user whom it may be blocking itself.
 COMMAND_DEADLINE_S = 300.0
+CALL_DEADLINE_S = 60.0  # A killed rename can block the writes of an account for a part of this.
 
 Command = Callable[[AsyncClient], Awaitable[object]]
 
@@ -252,7 +253,8 @@ class Scenario:
             if self._random.random() < activity:
                 await self._give_turn()
 
-        async with self._nodes.client() as client:
+        addresses = [node.address for node in self._nodes.map.nodes]
+        async with AsyncClient(addresses, insecure=True, deadline_s=CALL_DEADLINE_S) as client:
             await client.cluster_map()
             transport = client._transport
             transport.dispatcher = _InterceptedDispatcher(transport.dispatcher, on_call)

@@ -166,12 +166,13 @@ def test_errors_are_predicted() -> None:
     run("account create alice --max-messages 1")
     run("mail deliver - --to alice")
     run("alias set info alice")
+    run("alias set outside carol@example.net")
     run("mailbox create alice Work --role sent")
     run("mailbox create alice Other")
     for line in (
         "account create alice",
         "account create info",
-        "account rename alice info --yes",
+        "account rename alice outside --yes",
         f"account create {'a' * 256}",
         "account password nobody --password-stdin",
         "account password alice --delete",
