@@ -186,6 +186,7 @@ class Scenario:
         await self._run_with_kills(lambda client: self._restore(client, name), with_user=False)
         restored = copy.deepcopy(saved)
         restored.passwords = self.user.model.passwords  # A restore never revives a password.
+        restored.max_messages = self.user.model.max_messages  # Nor does it change the quota.
         self.user.model = restored
         # Messages that the account still had keep their UIDs, so the others follow them.
         await self._checker.check(name, restored, ordered=False)
