@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -46,6 +47,7 @@ SCRIPTS = {"sieve/active": b"a", "sieve/scripts/a": b"keep;"}
 MEMORY = {"sieve/vacation/1": b"", "sieve/duplicate/1": b""}
 PORTABLE = {**SCRIPTS, **MEMORY, "webmail/settings": b"\xff"}
 QUEUE = {"queue/smtp/1": ENTRY.encode(), "queue/smtp/1/0": b"mail"}
+FORMER_NAME = "former-names/" + hashlib.sha256(b"alice").hexdigest()
 
 
 @pytest.fixture
@@ -254,6 +256,13 @@ async def run_rename(client: AsyncClient) -> rename.AccountRename:
     return renaming
 
 
+async def build_former_name(client: AsyncClient) -> dict[str, bytes]:
+    """Return the document that the rename must add: the time at which alice was deleted."""
+    with pytest.raises(errors.AccountNotFoundError) as missing:
+        await client.get_account("alice", consistency=Consistency.LINEARIZABLE)
+    return {FORMER_NAME: missing.value.metadata["deleted_time_ms"].encode()}
+
+
 def run_before(
     monkeypatch: pytest.MonkeyPatch, method: str, *steps: Callable[[], Awaitable[object]]
 ) -> None:
@@ -292,9 +301,10 @@ async def test_a_rename_keeps_documents_and_times(
     run_before(monkeypatch, "schedule_fallback", change, check_not_due)
     await run_rename(client)
     expected = PORTABLE | QUEUE | {each.name: each.content for each in large}
+    expected |= await build_former_name(client)
     del expected["sieve/duplicate/1"], expiries["sieve/duplicate/1"]
     assert await read(client, "ann") == expected | {"webmail/settings": b"new"}
-    assert await read(client, "ann", "expire_time_ms") == expiries
+    assert await read(client, "ann", "expire_time_ms") == expiries | {FORMER_NAME: 0}
     assert await read_due(client, "ann") == {"queue/smtp/1": 5}
 
 
@@ -316,7 +326,7 @@ async def test_a_rename_waits_for_a_mail_that_is_being_sent(
     monkeypatch.setattr(rename, "SENDING_POLL_S", 0)
     run_before(monkeypatch, "schedule_fallback", claim)
     await run_rename(client)
-    assert await read(client, "ann") == PORTABLE
+    assert await read(client, "ann") == PORTABLE | await build_former_name(client)
 
 
 async def test_a_rename_notices_that_the_last_document_was_deleted(
@@ -331,7 +341,7 @@ async def test_a_rename_notices_that_the_last_document_was_deleted(
 
     run_before(monkeypatch, "schedule_fallback", enqueue, lambda: finish_sending(client))
     await rename.AccountRename(client, "alice", "ann").run()
-    assert await read(client, "ann") == {}
+    assert await read(client, "ann") == await build_former_name(client)
 
 
 async def test_a_rename_omits_mail_that_is_sent_during_the_first_copy(
@@ -349,7 +359,7 @@ async def test_a_rename_omits_mail_that_is_sent_during_the_first_copy(
     run_before(monkeypatch, "catch_up", lambda: client.write_documents("alice", changes))
     monkeypatch.setattr(AsyncClient, "list_changes", send_and_list)
     await run_rename(client)
-    assert await read(client, "ann") == PORTABLE
+    assert await read(client, "ann") == PORTABLE | await build_former_name(client)
 
 
 @pytest.mark.parametrize(
