@@ -6,7 +6,7 @@ import os
 
 import pytest
 from tests.compat.upgrade.release import InstalledRelease, install_release
-from tests.system.faults.rows import ROWS, format_table
+from tests.system.faults.rows import print_table
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -24,7 +24,4 @@ def before() -> InstalledRelease:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the table of all scenarios that ran under load."""
-    if ROWS:
-        terminalreporter.section("upgrades")
-        for line in format_table():
-            terminalreporter.line(line)
+    print_table(terminalreporter)

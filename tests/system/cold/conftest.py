@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.system.cold.cold_site import COLD_URL, ColdSite
 from tests.system.faults.conftest import cache_bytecode  # noqa: F401 - an automatic fixture
-from tests.system.faults.rows import ROWS, format_table
+from tests.system.faults.rows import print_table
 from tests.system.witness.layout import wait_until_replicated
 
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
@@ -20,10 +20,7 @@ WITH_WITNESS = LocalOptions(nodes=2, witnesses=1, shards=2)
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the table of the scenarios that ran under load."""
-    if ROWS:
-        terminalreporter.section("cold storage")
-        for line in format_table():
-            terminalreporter.line(line)
+    print_table(terminalreporter)
 
 
 @pytest.fixture

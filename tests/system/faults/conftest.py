@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.system.faults.armed import ArmedChild
 from tests.system.faults.network import ProxiedCluster
-from tests.system.faults.rows import ROWS, format_table
+from tests.system.faults.rows import print_table
 
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from peer_ports import wait_until_framed
@@ -26,10 +26,7 @@ def cache_bytecode(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the table of all fault scenarios that ran."""
-    if ROWS:
-        terminalreporter.section("faults")
-        for line in format_table():
-            terminalreporter.line(line)
+    print_table(terminalreporter)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+import pytest
 from tests.system.faults.checker import ViolationKind, check
 from tests.system.faults.load import Load
 
@@ -46,6 +47,15 @@ def format_table() -> list[str]:
     lines = [HEADER, *ROWS]
     widths = [max(len(line[column]) for line in lines) for column in range(len(HEADER))]
     return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
+
+
+def print_table(reporter: pytest.TerminalReporter) -> None:
+    """Print the rows and forget them, because each suite of a combined run calls this."""
+    if ROWS:
+        reporter.section("scenarios")
+        for line in format_table():
+            reporter.line(line)
+        ROWS.clear()
 
 
 async def verify_run(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.system.faults.conftest import cache_bytecode  # noqa: F401 - an automatic fixture
-from tests.system.faults.rows import ROWS, format_table
+from tests.system.faults.rows import print_table
 from tests.system.witness.failovers import format_failovers
 from tests.system.witness.layout import OPTIONS
 
@@ -16,10 +16,9 @@ from mailraft.cluster.local.cluster import LocalCluster
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print the table of the scenarios that ran, and their failover times."""
-    if ROWS:
-        terminalreporter.section("witness")
-        for line in (*format_table(), *format_failovers()):
-            terminalreporter.line(line)
+    print_table(terminalreporter)
+    for line in format_failovers():
+        terminalreporter.line(line)
 
 
 @pytest.fixture
