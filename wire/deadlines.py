@@ -5,6 +5,7 @@ from __future__ import annotations
 from mailraft.wire import limits
 
 MARGIN_S, MARGIN_FRACTION = 0.1, 0.05
+FALLBACK_RESERVE_S, FALLBACK_RESERVE_FRACTION = 1.0, 0.2
 
 
 def compute_time_budget(remaining_s: float | None) -> float:
@@ -18,3 +19,8 @@ def compute_time_budget(remaining_s: float | None) -> float:
         remaining_s = limits.DEADLINE_DEFAULT_MS / 1000
     margin_s = min(MARGIN_S, remaining_s * MARGIN_FRACTION)
     return min(remaining_s - margin_s, limits.DEADLINE_MAX_MS / 1000)
+
+
+def compute_fallback_time_s(now_s: float, deadline_s: float) -> float:
+    """Return when a default read must stop waiting, so that its fallback meets the deadline."""
+    return deadline_s - min(FALLBACK_RESERVE_S, (deadline_s - now_s) * FALLBACK_RESERVE_FRACTION)

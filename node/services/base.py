@@ -17,6 +17,7 @@ from collections.abc import (
     Callable,
     Collection,
     Coroutine,
+    Hashable,
     Iterable,
     Mapping,
     Sequence,
@@ -150,14 +151,14 @@ class ColdStorageHost(Protocol):
 class HandlerCall:
     """The context that a handler receives with each request.
 
-    `points` maps a shard and the level LINEARIZABLE or LEASE to the read point for those reads of
+    `points` maps a shard and a level that needs a read index to the read point for those reads of
     a batch, or to the error that prevented obtaining it. All items of a batch share the same
     `step`, which decides when they yield to the event loop.
     """
 
     node: NodeBackend
     deadline_s: float  # This is on the node's monotonic clock, and infinite for a client stream.
-    points: Mapping[tuple[GroupId, int], ReadPoint | errors.MailraftError] = field(
+    points: Mapping[tuple[GroupId, Hashable], ReadPoint | errors.MailraftError] = field(
         default_factory=dict
     )
     step: CallTimeSlice = field(default_factory=CallTimeSlice)

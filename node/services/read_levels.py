@@ -1,7 +1,8 @@
 """Read consistency levels: how up to date a read must be (mailraft.v1.Consistency).
 
-A level is a guarantee and is never lowered silently. SESSION without min_state guarantees no more
-than LOCAL, because a session that has neither written nor read has no earlier state to observe.
+A level is a guarantee and is never lowered silently. An explicit SESSION without min_state
+guarantees no more than LOCAL, because a session that has neither written nor read has no earlier
+state to observe. default_reads.py serves the reads that name no level.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -20,10 +21,11 @@ from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import ReadPoint, Replica
-from mailraft.node.services import convert, validate
+from mailraft.node.services import convert, default_reads, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import cluster_pb2, common_pb2, error_pb2
 from mailraft.wire import errors, feature_levels, tokens
+from mailraft.wire.read_defaults import is_default_read
 
 # How long a read waits for a lagging replica before the client must retry on another one.
 CATCH_UP_MS = 200
@@ -54,6 +56,12 @@ class ResolvedReadLevel(NamedTuple):
     requested: common_pb2.Consistency.ValueType
     replicas: int = 0
     max_age_ms: int = 0
+    is_default: bool = False
+    defer_fallback: bool = False
+
+
+_DEFAULT_READ = ResolvedReadLevel(DEFAULT, is_default=True)
+_DEFERRING_READ = ResolvedReadLevel(DEFAULT, is_default=True, defer_fallback=True)
 
 
 def get_default(policy: cluster_pb2.LevelPolicy) -> common_pb2.Consistency.ValueType:
@@ -73,7 +81,10 @@ def resolve_read_level(options: common_pb2.ReadOptions, call: HandlerCall) -> Re
     """
     requested = options.consistency
     if not requested:
-        requested = DEFAULT if options.min_state else get_default(call.node.policy())
+        policy = call.node.policy()
+        if is_default_read(options, policy) and not (options.replicas or options.max_staleness_ms):
+            return _DEFERRING_READ if options.defer_fallback else _DEFAULT_READ
+        requested = DEFAULT if options.min_state else get_default(policy)
     return _validate_level(requested, options.replicas, options.max_staleness_ms)
 
 
@@ -108,14 +119,16 @@ def _parse_min_state(token: str) -> tokens.StateToken:
 
 
 async def read_account(
-    account_id: str, options: common_pb2.ReadOptions, call: HandlerCall
+    account_id: str, options: common_pb2.ReadOptions, call: HandlerCall, *, min_state: str = ""
 ) -> AccountReadView:
     """Return a snapshot of an account at the consistency level that `options` requests.
+
+    `min_state` replaces that of the options, without affecting the level.
 
     Raises REPLICA_NOT_FOUND, NOT_LEADER, REPLICA_LAGGING, STATE_TOO_OLD or ACCOUNT_NOT_FOUND.
     """
     level = resolve_read_level(options, call)
-    min_state = options.min_state
+    min_state = min_state or options.min_state
     parsed_min_state = _parse_min_state(min_state) if min_state else None
     replica = _find_account_replica(account_id, options.require_replica, call)
     point = await wait_for_level(replica, level, call)
@@ -179,7 +192,8 @@ async def _catch_up(
         account = queries.get_account(point.view, account_id)
     except MailstoreError as rejection:
         is_not_found = rejection.reason == error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND
-        if not is_not_found or min_state is not None or level.requested != DEFAULT:
+        may_lag = level.requested == DEFAULT and point.consistency_met not in _CURRENT_LEVELS
+        if not is_not_found or min_state is not None or not may_lag:
             raise
         # Mail for a nonexistent account is bounced, so a replica that may be lagging confirms the
         # absence with a linearizable read.
@@ -194,29 +208,32 @@ async def _catch_up(
 async def with_read_indexes(requests: Iterable[Any], call: HandlerCall) -> HandlerCall:
     """Return a copy of `call` with one shared read index per shard for the reads of a batch.
 
-    The LINEARIZABLE or LEASE reads of a shard can share a read index because all of them arrived
-    before it was obtained. If obtaining the read index fails, each of those reads raises the error.
+    The LINEARIZABLE, LEASE or default reads of a shard can share a read index because all of them
+    arrived before it was obtained. If obtaining it fails, each of those reads raises the error.
     """
-    replicas: dict[tuple[GroupId, int], Replica] = {}
+    replicas: dict[tuple[GroupId, ResolvedReadLevel], Replica] = {}
     for request in requests:
-        level = request.read_options.consistency
-        if level in _CURRENT_LEVELS:
-            try:
+        options = request.read_options
+        if options.consistency and options.consistency not in _CURRENT_LEVELS:
+            continue
+        try:
+            level = resolve_read_level(options, call)
+            if level.is_default or level.requested in _CURRENT_LEVELS:
                 replica = call.node.replica_for_account(request.account_id)
-            except errors.StaleRouteError:  # The read itself reports this error.
-                continue
-            replicas[replica.group, level] = replica
+                replicas[replica.group, level] = replica
+        except (errors.StaleRouteError, errors.BadFieldError):  # The read itself reports these.
+            continue
     if not replicas:
         return call
-    points: dict[tuple[GroupId, int], ReadPoint | errors.MailraftError] = {}
+    points: dict[tuple[GroupId, Hashable], ReadPoint | errors.MailraftError] = {}
     reads = {}
     for key, replica in replicas.items():
         # Waiting for several shards needs a task for each, which a lease makes unnecessary.
-        point = replica.read_under_lease() if key[1] == common_pb2.CONSISTENCY_LEASE else None
+        point = _read_under_lease(replica, key[1])
         if point is not None:
             points[key] = point
         else:
-            reads[key] = _get_read_point(replica, common_pb2.Consistency.ValueType(key[1]), call)
+            reads[key] = _get_read_point(replica, key[1], call)
     if len(reads) > 1:
         points.update(zip(reads, await asyncio.gather(*reads.values()), strict=True))
     elif reads:
@@ -225,11 +242,17 @@ async def with_read_indexes(requests: Iterable[Any], call: HandlerCall) -> Handl
     return replace(call, points=points)
 
 
+def _read_under_lease(replica: Replica, level: ResolvedReadLevel) -> ReadPoint | None:
+    if level.is_default:
+        return default_reads.read_under_lease(replica)
+    return replica.read_under_lease() if level.requested == common_pb2.CONSISTENCY_LEASE else None
+
+
 async def _get_read_point(
-    replica: Replica, level: common_pb2.Consistency.ValueType, call: HandlerCall
+    replica: Replica, level: ResolvedReadLevel, call: HandlerCall
 ) -> ReadPoint | errors.MailraftError:
     try:
-        return await replica.read(level, deadline_s=call.deadline_s)
+        return await wait_for_level(replica, level, call)
     except errors.MailraftError as error:
         return error
 
@@ -243,7 +266,7 @@ async def wait_for_level(
     """
     if level.requested == common_pb2.CONSISTENCY_QUORUM:
         return await _wait_for_freshest(replica, level.replicas, call)
-    shared_point = call.points.get((replica.group, level.requested))
+    shared_point = call.points.get((replica.group, level))
     if shared_point is not None:
         if isinstance(shared_point, errors.MailraftError):
             # Raising the same object repeatedly would grow its traceback.
@@ -251,6 +274,8 @@ async def wait_for_level(
         if shared_point.index == replica.applied_index:
             return shared_point
         return replace(shared_point, view=replica.view, index=replica.applied_index)
+    if level.is_default:
+        return await default_reads.read(replica, call, defer_fallback=level.defer_fallback)
     return await replica.read(
         level.requested, deadline_s=call.deadline_s, max_age_ms=level.max_age_ms
     )
@@ -295,18 +320,23 @@ def make_served(replica: Replica, point: ReadPoint, call: HandlerCall) -> common
     node, served = call.node, common_pb2.Served()
     location = replica.group, replica.replica, node.node_name, node.cluster.epoch
     freshness = point.index, point.age_ms, point.complete, point.replicas
-    served.CopyFrom(_get_served_template(point.consistency_met, location, freshness))
+    served.CopyFrom(
+        _get_served_template(point.consistency_asked, point.consistency_met, location, freshness)
+    )
     return served
 
 
 @functools.lru_cache(maxsize=64)  # Consecutive reads usually have the same values.
 def _get_served_template(
-    level: common_pb2.Consistency.ValueType,
+    asked: common_pb2.Consistency.ValueType,
+    met: common_pb2.Consistency.ValueType,
     location: tuple[int, int, str, int],
     freshness: tuple[int, int, bool, int],
 ) -> common_pb2.Served:
     served = common_pb2.Served()
-    served.consistency_asked = served.consistency_met = level
+    served.consistency_asked, served.consistency_met = asked or met, met
+    if asked and met not in _CURRENT_LEVELS:
+        served.level_met = common_pb2.LEVEL_MET_NO
     served.shard, served.replica_id, served.node, served.map_epoch = location
     served.index, served.age_ms, served.complete, served.replicas = freshness
     return served

@@ -17,6 +17,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -32,7 +34,7 @@ from mailraft.router.aio.batching import (
 from mailraft.router.aio.interrupt import InterruptibleWait
 from mailraft.router.aio.nodes import AsyncClusterView, Refresh, run_query
 from mailraft.router.aio.pool import ConnectionPool
-from mailraft.router.core import cold_reads, local_map
+from mailraft.router.core import cold_reads, default_reads, local_map
 from mailraft.router.core.attempts import ReplicaTarget
 from mailraft.router.core.call import AttemptPlan, Backoff, FetchMap, RoutedCall
 from mailraft.router.core.compatibility import replace_unsupported_level
@@ -57,6 +59,7 @@ from mailraft.router.core.recipients import ShardDelivery, split_by_shard
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
+from mailraft.wire.deadlines import compute_fallback_time_s
 from mailraft.wire.server import access
 
 # A stream has no deadline by default, but its first response has, so that a dead node is skipped.
@@ -234,6 +237,28 @@ class Dispatcher:
                 yield update
                 await nodes.wait_for_change(version, local_map.HEARTBEAT_S)
         end_s = deadline_s or time.monotonic() + STREAM_START_S
+        start = partial(self._start_stream, method, deadline_s)
+        is_fallback = False
+        if self._direct and default_reads.may_fall_back(self.table.topology, method, request):
+            (responses, response), is_fallback = await _read_or_fall_back(start, request, end_s)
+        else:
+            responses, response = await start(request, end_s)
+        try:
+            if is_fallback and response is not None:
+                default_reads.mark_fallback(response)
+            while response is not None:
+                yield response
+                response = await anext(responses, None)
+        except LostError as error:
+            raise errors.ShuttingDownError(f"the stream was interrupted: {error.message}") from None
+        finally:
+            await responses.aclose()
+
+    async def _start_stream(
+        self, method: ApiMethod, deadline_s: float | None, request: Message, end_s: float
+    ) -> tuple[AsyncGenerator[Message, None], Message | None]:
+        """Open a stream before `end_s`, and return it with its first response."""
+        nodes = self.nodes
 
         async def start_stream(
             plan: AttemptPlan,
@@ -263,15 +288,7 @@ class Dispatcher:
         if started is None:
             call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
             started = await self.run(call, start_stream)
-        responses, response = started
-        try:
-            while response is not None:
-                yield response
-                response = await anext(responses, None)
-        except LostError as error:
-            raise errors.ShuttingDownError(f"the stream was interrupted: {error.message}") from None
-        finally:
-            await responses.aclose()
+        return started
 
     async def run(
         self, call: RoutedCall, send: SendAttempt[Result], adopted: BatchedAttempt | None = None
@@ -317,6 +334,17 @@ class Dispatcher:
 
     async def _call_shard(
         self, method: ApiMethod, request: Message, end_s: float, *, is_cold: bool = False
+    ) -> Message:
+        if not (self._direct and default_reads.may_fall_back(self.table.topology, method, request)):
+            return await self._call_replicas(method, is_cold, request, end_s)
+        send = partial(self._call_replicas, method, is_cold)
+        response, is_fallback = await _read_or_fall_back(send, request, end_s)
+        if is_fallback:
+            default_reads.mark_fallback(response)
+        return response
+
+    async def _call_replicas(
+        self, method: ApiMethod, is_cold: bool, request: Message, end_s: float
     ) -> Message:
         topology = self.table.topology
         replace_unsupported_level(request, topology, self._capabilities)
@@ -545,6 +573,19 @@ def fit_results(
     sizes_bytes = [result.ByteSize() for result in results]
     replacements = batch_limit.choose_replacements(sizes_bytes, get_mutation_id)
     return [replacements.get(index, result) for index, result in enumerate(results)]
+
+
+async def _read_or_fall_back(
+    send: Callable[[Message, float], Coroutine[Any, Any, Result]], request: Any, end_s: float
+) -> tuple[Result, bool]:
+    """Send a default read, and return its result and whether it had to fall back."""
+    request.read_options.defer_fallback = True
+    try:
+        with suppress(*default_reads.FALLBACK_ERRORS):
+            return await send(request, compute_fallback_time_s(time.monotonic(), end_s)), False
+    finally:
+        request.read_options.defer_fallback = False
+    return await send(default_reads.make_fallback(request), end_s), True
 
 
 async def _run_concurrently(calls: Iterable[Coroutine[Any, Any, Result]]) -> list[Result]:

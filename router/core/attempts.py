@@ -26,6 +26,9 @@ from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
 LONG_ATTEMPT_TIMEOUT_S = 5.0
+# Once a replica has reported that the majority is down, a default read waits only this long for
+# each of the others.
+OUTAGE_ATTEMPT_TIMEOUT_S = 0.25
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 0.5
 ATTEMPTS_MAX = 200
@@ -53,6 +56,8 @@ class Destination(NamedTuple):
     replica_id: int = 0
     # If set, one attempt may use the entire deadline, because the write waits for replicas.
     uses_full_deadline: bool = False
+    # Any replica can serve a default read, but only the leader does so without a round trip.
+    is_default_read: bool = False
 
 
 # After these errors the request had no effect, and another attempt may succeed.
@@ -66,6 +71,7 @@ _NO_EFFECT = (
     errors.ReplyFullError,
     ConnectFailedError,
 )
+_LEADER_EXPECTED = (errors.NotLeaderError, errors.NoLeaderError, errors.ReplicaLaggingError)
 _OUTCOME_UNKNOWN = (errors.CommitUnknownError, LostError)
 # These errors mean that the server did not respond within the timeout of the attempt.
 _TIMED_OUT = (AttemptTimeoutError, errors.CommitUnknownError, errors.DeadlineExceededError)
@@ -121,6 +127,8 @@ class AttemptHistory:
     count = rounds = 0
     fresher_replica_id = 0  # This is the id of a replica that is known to be more up to date.
     needs_leader = False  # This is set after a replica has responded NOT_LEADER.
+    # These record what the replicas have reported to a default read in the current round.
+    _lacks_quorum = _expects_leader = False
     _timeouts = 0
     _timeout_s = ATTEMPT_TIMEOUT_S  # This is the timeout of the last attempt.
     _outcome_unknown = False
@@ -134,12 +142,19 @@ class AttemptHistory:
         self._timeout = retries.write_timeout if destination.mutation else retries.read_timeout
         retries.budget.add_tokens()
 
+    @property
+    def is_outage(self) -> bool:
+        """Whether all replicas that responded to a default read consider the majority down."""
+        return self._lacks_quorum and not self._expects_leader
+
     def next_timeout_s(self, remaining_s: float) -> float:
         """Return the timeout of the next attempt, given the time that remains until the
         deadline.
         """
         if self.destination.uses_full_deadline:
             return remaining_s
+        if self.is_outage:
+            return min(remaining_s, OUTAGE_ATTEMPT_TIMEOUT_S)
         self._timeout_s = compute_attempt_timeout_s(
             self.destination, self._retries, remaining_s, self._timeouts
         )
@@ -169,13 +184,16 @@ class AttemptHistory:
         if (
             isinstance(error, _TIMED_OUT)
             and remaining_s > 0
-            and not self.destination.uses_full_deadline
+            and not (self.destination.uses_full_deadline or self.is_outage)
         ):
             self._timeout.record_timeout(self._timeout_s)
         if isinstance(error, _OUTCOME_UNKNOWN):
             self._timeouts += 1
             self._outcome_unknown |= self.destination.mutation
         self.needs_leader |= isinstance(error, errors.NotLeaderError)
+        if self.destination.is_default_read:
+            self._lacks_quorum |= isinstance(error, errors.QuorumUnavailableError)
+            self._expects_leader |= isinstance(error, _LEADER_EXPECTED)
         if isinstance(error.detail, error_pb2.ReplicaLagging):
             self.fresher_replica_id = error.detail.fresher_replica_id
         if isinstance(error, _INFORMATIVE):
@@ -207,6 +225,7 @@ class AttemptHistory:
         pause_s = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2.0**self.rounds)
         self.rounds += 1
         self.tried.clear()
+        self._lacks_quorum = self._expects_leader = False
         if isinstance(error, errors.NotLeaderError) and self.rounds == 1:
             # The leader was tried before another replica named it, so no pause is needed.
             return 0.0
@@ -250,11 +269,13 @@ class AttemptHistory:
     # ---- internals -------------------------------------------------------------------------------
 
     def _may_retry(self, error: errors.MailraftError, has_untried: Callable[[], bool]) -> bool:
+        if self.is_outage and isinstance(error, errors.UnavailableError):
+            return has_untried()
         if isinstance(error, _OUTCOME_UNKNOWN):
             return self.destination.idempotent
         if isinstance(error, errors.QuorumUnavailableError):
             # Another replica may already lead with a quorum. After one round, the error is final.
-            return self.rounds == 0 and has_untried()
+            return self._expects_leader or (self.rounds == 0 and has_untried())
         if isinstance(error, errors.ColdStorageUnavailableError):
             # Another node may reach the bucket, or have the key that this one lacks.
             is_any = self.destination.target is ReplicaTarget.ANY

@@ -30,6 +30,9 @@ from mailraft.wire import errors
 REMOTE_ZONE_PENALTY = 3.0
 # A shard counts as degraded for this long after an attempt whose outcome is unknown.
 DEGRADED_S = 2.0
+# After a replica has reported that the majority is down, reads start there for this long, because
+# each of the others may cost a timeout.
+SURVIVOR_PREFERRED_S = 30.0
 
 
 class Balancer:
@@ -53,6 +56,7 @@ class Balancer:
         self.retries, self.hedging = RetryState(), HedgingPolicy()
         self.stale_routes = 0  # This counts calls that a node rejected because its map is newer.
         self._degraded_until_s: dict[int, float] = {}
+        self._survivors: dict[int, tuple[Endpoint, float]] = {}  # Each has its expiry time.
 
     def install(self, cluster_map: cluster_pb2.ClusterMap) -> set[str] | None:
         """Install a cluster map if it is newer, and its leader hints in any case.
@@ -75,6 +79,8 @@ class Balancer:
         `hedge_key` identifies the kind of read for the hedging statistics, or is None.
         """
         record_attempt_latency(destination, self.retries, latency_s)
+        if self._survivors and destination.is_default_read:
+            self._survivors.pop(destination.shard, None)
         if destination.target is ReplicaTarget.LEADER:
             self.table.confirm_leader(destination.shard, endpoint)
         elif hedge_key is not None:
@@ -85,6 +91,15 @@ class Balancer:
         self.table.record_failure(shard, address, error)
         if isinstance(error, AttemptTimeoutError | errors.CommitUnknownError):
             self._degraded_until_s[shard] = self.now() + DEGRADED_S
+
+    def record_survivor(self, shard: int, endpoint: Endpoint) -> None:
+        """Record that a replica is up, but considers the majority of its shard to be down."""
+        self._survivors[shard] = endpoint, self.now() + SURVIVOR_PREFERRED_S
+
+    def _get_survivor(self, destination: Destination) -> Endpoint | None:
+        endpoint, until_s = self._survivors.get(destination.shard, (None, 0.0))
+        is_preferred = destination.target is ReplicaTarget.ANY and until_s > self.now()
+        return endpoint if is_preferred else None
 
     def is_degraded(self, shard: int) -> bool:
         """Return True if a shard recently timed out, so its calls should be batched separately."""
@@ -103,9 +118,9 @@ class Balancer:
         """
         shard, target = destination.shard, destination.target
         voters = self.table.topology.voters.get(shard)
-        if not voters:
+        if not voters or (self._survivors and self._get_survivor(destination)):
             return None
-        if target is ReplicaTarget.LEADER or shard == CLUSTER:
+        if target is ReplicaTarget.LEADER or shard == CLUSTER or destination.is_default_read:
             leader = self.table.get_leader(shard)
             if leader is not None and target is not ReplicaTarget.EXACT:
                 for endpoint in voters:
@@ -151,7 +166,11 @@ class Balancer:
         untried = [
             endpoint for endpoint in shard_endpoints if endpoint.address not in attempts.tried
         ]
-        candidates = [endpoint for endpoint in untried if not suspect(endpoint.address)] or untried
+        candidates = [endpoint for endpoint in untried if not suspect(endpoint.address)]
+        if not candidates and not attempts.is_outage:
+            candidates = untried
+        if (survivor := self._get_survivor(destination)) in candidates:
+            return survivor
         preferred = _make_preference(attempts, leader)
         for endpoint in candidates:
             if preferred(endpoint):
@@ -187,7 +206,9 @@ def _make_preference(
     to_leader = (
         attempts.destination.target is ReplicaTarget.LEADER or attempts.destination.shard == CLUSTER
     )
-    if leader is not None and (to_leader or attempts.needs_leader):
+    if leader is not None and (
+        to_leader or attempts.needs_leader or attempts.destination.is_default_read
+    ):
         return lambda endpoint: endpoint.address == leader.address
     return lambda endpoint: (
         bool(endpoint.replica_id) and endpoint.replica_id == attempts.fresher_replica_id

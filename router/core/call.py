@@ -24,7 +24,7 @@ from mailraft.router.core.attempts import (
     compute_attempt_timeout_s,
 )
 from mailraft.router.core.balancer import Balancer
-from mailraft.router.core.failures import ConnectFailedError, LostError
+from mailraft.router.core.failures import AttemptTimeoutError, ConnectFailedError, LostError
 from mailraft.router.core.table import Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
@@ -156,10 +156,15 @@ class RoutedCall:
         self._error = error
         self._has_response |= not isinstance(error, ConnectFailedError | LostError)
         address, remaining_s = self._endpoint.address, self.end_s - balancer.now()
+        if self.destination.is_default_read and isinstance(error, errors.QuorumUnavailableError):
+            balancer.record_survivor(self.destination.shard, self._endpoint)
         attempts.record_failure(
             address, error, remaining_s, lambda: balancer.choose(attempts) is not None
         )
-        balancer.record_failure(self.destination.shard, address, error)
+        # A follower serves a default read without naming the leader, so one that is only slow
+        # must not be forgotten. It is avoided for as long as it is suspect.
+        if not (self.destination.is_default_read and isinstance(error, AttemptTimeoutError)):
+            balancer.record_failure(self.destination.shard, address, error)
         if isinstance(error, errors.StaleRouteError):
             balancer.stale_routes += 1
             epoch = error.detail.epoch if isinstance(error.detail, error_pb2.StaleRoute) else 0

@@ -19,6 +19,7 @@ from mailraft.router.core.methods import (
 )
 from mailraft.router.core.table import CLUSTER, ClusterTopology
 from mailraft.v1 import common_pb2
+from mailraft.wire.read_defaults import is_default_read
 
 TIMEOUT_CLASS_FACTOR = 1.25
 _LEADER_LEVELS = (common_pb2.CONSISTENCY_LINEARIZABLE, common_pb2.CONSISTENCY_LEASE)
@@ -32,7 +33,9 @@ def find_destination(topology: ClusterTopology, method: ApiMethod, request: Mess
     # This is the common case.
     if method.coalesced and not (options := typed.read_options).require_replica:
         return _make_read_destination(
-            topology.find_shard(typed.account_id), _prefers_leader(topology, options)
+            topology.find_shard(typed.account_id),
+            _prefers_leader(topology, options),
+            is_default_read(options, topology.policy),
         )
     if method.route in (Route.READ, Route.WRITE):
         shard = topology.find_shard(get_account_id(request))
@@ -56,12 +59,15 @@ def find_destination(topology: ClusterTopology, method: ApiMethod, request: Mess
         idempotent=is_idempotent(method, request),
         uses_full_deadline=method.mutation
         and waits_for_replicas(getattr(request, "write_options", None), topology.policy),
+        is_default_read=method.uses_default_level
+        and is_default_read(typed.read_options, topology.policy),
     )
 
 
 @functools.lru_cache(maxsize=1024)
-def _make_read_destination(shard: int, to_leader: bool) -> Destination:
-    return Destination(shard, ReplicaTarget.LEADER if to_leader else ReplicaTarget.ANY)
+def _make_read_destination(shard: int, to_leader: bool, is_default: bool) -> Destination:
+    target = ReplicaTarget.LEADER if to_leader else ReplicaTarget.ANY
+    return Destination(shard, target, is_default_read=is_default)
 
 
 def find_router_destination(

@@ -41,6 +41,8 @@ class Duration(enum.Enum):
 
 # A mutation that names at most this many messages can be batched.
 SMALL_CHANGE_MAX = 16
+# These reads are LINEARIZABLE by default, so they must never fall back to a weaker level.
+_STRICT_READS = ("CheckPassword", "GetAlias", "ListAliases", "WaitCommitted")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -58,6 +60,7 @@ class ApiMethod:
     mutation: bool  # The method changes data, and its request has a request_id.
     batch_field: str  # This is its field in BatchItem and BatchResult, or "" if it has none.
     coalesced: bool  # The method is a short read that is batched through BatchService.Execute.
+    uses_default_level: bool = False  # Without a level, it reads at the cluster's default.
 
     @property
     def path(self) -> str:
@@ -101,6 +104,9 @@ def _build_methods() -> dict[str, ApiMethod]:
             mutation=policy.mutation if policy.HasField("mutation") else has_request_id,
             batch_field=batch_field,
             coalesced=route is Route.READ and not policy.long_running and bool(batch_field),
+            uses_default_level="read_options" in rpc.input_type.fields_by_name
+            and rpc.name not in _STRICT_READS
+            and rpc.containing_service.name != "SessionService",  # Sessions are not replicated.
         )
     return methods
 

@@ -25,6 +25,8 @@ async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobRe
     response.state, response.blob_id = snapshot.state, tokens.format_blob_id(row.index, row.ordinal)
     response.size_bytes, response.offset_bytes, response.sha256 = row.size_bytes, begin, row.sha256
     length = min(request.length_bytes or PIECE_MAX_BYTES, PIECE_MAX_BYTES)
+    if min(request.length_bytes or row.size_bytes, row.size_bytes - begin) > length:
+        response.truncated = True
     defer = request.defer_cold_read
     if request.accept_zstd and not begin and length >= row.size_bytes and not row.parts:
         stored = await blob_source.read_compressed(snapshot.replica, row, call, defer=defer)

@@ -36,8 +36,10 @@ async def ListChanges(request: pb.ListChangesRequest, call: HandlerCall) -> pb.L
     validate.check_account_id(request.account_id)
     since = validate.parse_state(request.since_state, "since_state")
     kinds = parse_kinds(request.types, "types")
-    options = with_min_state(request.read_options, since)
-    snapshot = await read_levels.read_account(request.account_id, options, call)
+    options = request.read_options
+    snapshot = await read_levels.read_account(
+        request.account_id, options, call, min_state=with_min_state(options, since).min_state
+    )
     page = changes.list_changes(
         snapshot.view,
         request.account_id,

@@ -93,6 +93,7 @@ class GetBlobResponse(_message.Message):
     OFFSET_BYTES_FIELD_NUMBER: _builtins.int
     CONTENT_FIELD_NUMBER: _builtins.int
     SHA256_FIELD_NUMBER: _builtins.int
+    TRUNCATED_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     blob_id: _builtins.str
     size_bytes: _builtins.int
@@ -100,6 +101,10 @@ class GetBlobResponse(_message.Message):
     offset_bytes: _builtins.int
     sha256: _builtins.bytes
     """The 32-byte SHA-256 hash of the entire uncompressed blob."""
+    truncated: _builtins.bool
+    """True if the limit of 1 MiB cut the content short. DownloadBlob returns a blob of any size.
+    Nodes before 0.6.0 do not set it.
+    """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -118,10 +123,11 @@ class GetBlobResponse(_message.Message):
         offset_bytes: _builtins.int = ...,
         content: _delivery_pb2.Content | None = ...,
         sha256: _builtins.bytes = ...,
+        truncated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "content", b"content", "offset_bytes", b"offset_bytes", "served", b"served", "sha256", b"sha256", "size_bytes", b"size_bytes", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "content", b"content", "offset_bytes", b"offset_bytes", "served", b"served", "sha256", b"sha256", "size_bytes", b"size_bytes", "state", b"state", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

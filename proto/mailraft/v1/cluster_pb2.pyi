@@ -210,7 +210,9 @@ class LevelPolicy(_message.Message):
     COLD_PACK_BYTES_FIELD_NUMBER: _builtins.int
     COLD_PACK_WAIT_MS_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
-    """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
+    """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM.
+    CONSISTENCY_UNSPECIFIED describes how SESSION is met for a caller without a state token.
+    """
     default_ack: _common_pb2.AckLevel.ValueType
     allow_accepted: _builtins.bool
     """Whether requests may use the acknowledgement level ACCEPTED."""

@@ -72,7 +72,14 @@ class _Consistency:
 class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONSISTENCY_UNSPECIFIED: _Consistency.ValueType  # 0
-    """Uses the cluster's default (see GetCapabilities), or SESSION if min_state is set."""
+    """Uses the cluster's default (see GetCapabilities), or SESSION if min_state is set.
+
+    The cluster's default is normally SESSION. A read without min_state and require_replica is then
+    a default read: it is served at LEASE, so the caller reads its own writes without any token. It
+    waits for an election to end. If the shard has had no leader for 3 seconds, or the deadline is
+    about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served. Nodes before 0.6.0
+    always serve it from their own state.
+    """
     CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 1
     """The read reflects every write that was acknowledged before the read started (Raft ReadIndex, on
     the leader or a follower). It costs one round trip to a quorum, which all waiting reads share.
@@ -107,12 +114,19 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     """
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
-    """The consistency level of a read. The level is a guarantee: a read that cannot meet it fails, and
-    is never silently served at a weaker level. Unknown values fail with BAD_FIELD.
+    """The consistency level of a read. A level that the request names is a guarantee: a read that cannot
+    meet it fails, and is never served at a weaker level. Unknown values fail with BAD_FIELD.
     """
 
 CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
-"""Uses the cluster's default (see GetCapabilities), or SESSION if min_state is set."""
+"""Uses the cluster's default (see GetCapabilities), or SESSION if min_state is set.
+
+The cluster's default is normally SESSION. A read without min_state and require_replica is then
+a default read: it is served at LEASE, so the caller reads its own writes without any token. It
+waits for an election to end. If the shard has had no leader for 3 seconds, or the deadline is
+about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served. Nodes before 0.6.0
+always serve it from their own state.
+"""
 CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 1
 """The read reflects every write that was acknowledged before the read started (Raft ReadIndex, on
 the leader or a follower). It costs one round trip to a quorum, which all waiting reads share.
@@ -204,12 +218,13 @@ class _LevelMet:
 class _LevelMetEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LevelMet.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     LEVEL_MET_UNSPECIFIED: _LevelMet.ValueType  # 0
-    """Appears only in responses of servers that do not report this."""
+    """Appears in responses to reads that met their level, and of servers that do not report this."""
     LEVEL_MET_YES: _LevelMet.ValueType  # 1
     """The guarantee of the requested level holds."""
     LEVEL_MET_NO: _LevelMet.ValueType  # 2
     """The write is committed with the guarantee of QUORUM, but the additional replicas that the level
     needs did not confirm it before the deadline. Do not repeat the write with a new request_id.
+    For a default read: it fell back to LOCAL, so acknowledged writes may be missing.
     """
     LEVEL_MET_UNKNOWN: _LevelMet.ValueType  # 3
     """The write is committed, but the server cannot determine whether the level was reached, for
@@ -220,12 +235,13 @@ class LevelMet(_LevelMet, metaclass=_LevelMetEnumTypeWrapper):
     """Whether the requested level was reached."""
 
 LEVEL_MET_UNSPECIFIED: LevelMet.ValueType  # 0
-"""Appears only in responses of servers that do not report this."""
+"""Appears in responses to reads that met their level, and of servers that do not report this."""
 LEVEL_MET_YES: LevelMet.ValueType  # 1
 """The guarantee of the requested level holds."""
 LEVEL_MET_NO: LevelMet.ValueType  # 2
 """The write is committed with the guarantee of QUORUM, but the additional replicas that the level
 needs did not confirm it before the deadline. Do not repeat the write with a new request_id.
+For a default read: it fell back to LOCAL, so acknowledged writes may be missing.
 """
 LEVEL_MET_UNKNOWN: LevelMet.ValueType  # 3
 """The write is committed, but the server cannot determine whether the level was reached, for
@@ -317,6 +333,7 @@ class ReadOptions(_message.Message):
     MAX_STALENESS_MS_FIELD_NUMBER: _builtins.int
     REQUIRE_REPLICA_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    DEFER_FALLBACK_FIELD_NUMBER: _builtins.int
     consistency: Global___Consistency.ValueType
     replicas: _builtins.int
     """For QUORUM: the number of replicas to query, from 1 to the number of voters. 0 means a
@@ -340,6 +357,10 @@ class ReadOptions(_message.Message):
     """If not empty, the account must still have this Account.incarnation, or the call fails with
     ACCOUNT_NOT_FOUND. Only for calls that concern one account. Nodes before 0.5.0 ignore it.
     """
+    defer_fallback: _builtins.bool
+    """Makes a default read fail instead of waiting for an election or falling back to LOCAL. Routers
+    set it so that they can try the other replicas first. Nodes before 0.6.0 ignore it.
+    """
     def __init__(
         self,
         *,
@@ -349,10 +370,11 @@ class ReadOptions(_message.Message):
         max_staleness_ms: _builtins.int = ...,
         require_replica: _builtins.int = ...,
         incarnation: _builtins.str = ...,
+        defer_fallback: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "incarnation", b"incarnation", "max_staleness_ms", b"max_staleness_ms", "min_state", b"min_state", "replicas", b"replicas", "require_replica", b"require_replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "defer_fallback", b"defer_fallback", "incarnation", b"incarnation", "max_staleness_ms", b"max_staleness_ms", "min_state", b"min_state", "replicas", b"replicas", "require_replica", b"require_replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -419,7 +441,7 @@ class Served(_message.Message):
     MAP_EPOCH_FIELD_NUMBER: _builtins.int
     consistency_asked: Global___Consistency.ValueType
     """For reads: the requested level (with the default applied) and the level that was reached, which
-    is never weaker. Unspecified in responses to mutations.
+    is weaker only if a default read fell back. Unspecified in responses to mutations.
     """
     consistency_met: Global___Consistency.ValueType
     ack_asked: Global___AckLevel.ValueType

@@ -180,7 +180,8 @@ async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
     request = batch_pb2.ExecuteRequest()
     names = ["first", "second", "last"]
     for name in names:
-        request.items.add(get_account=account_pb2.GetAccountRequest(account_id=name))
+        item = request.items.add(get_account=account_pb2.GetAccountRequest(account_id=name))
+        item.get_account.read_options.consistency = common_pb2.CONSISTENCY_LOCAL
     no_node: Any = None  # None of these reads needs a node.
     async with asyncio.timeout(5):
         ready = await batch.BatchHandler(services).Execute(request, HandlerCall(no_node, 0.0))

@@ -51,7 +51,7 @@ async def test_a_response_reports_how_it_was_served() -> None:
         shard = node.shard_of(ALICE)
         served = (await get_account(calls, ALICE)).served
         assert served.consistency_asked == common_pb2.CONSISTENCY_SESSION
-        assert served.consistency_met == common_pb2.CONSISTENCY_SESSION
+        assert served.consistency_met == common_pb2.CONSISTENCY_LEASE
         assert (served.shard, served.replica_id) == (0, shard.replica.replica)
         assert (served.node, served.index, served.map_epoch) == ("node-7", 2, 5)
         assert served.complete
