@@ -93,7 +93,7 @@ from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.witness_disk import check_witness_space, compact_discarded_logs
 from mailraft.node.search_index.manager import SearchIndex
-from mailraft.node.services.base import BoundService
+from mailraft.node.services.base import BoundService, HandlerWrapper
 from mailraft.node.services.reading import pages
 from mailraft.node.services.reading.local_summary import summarize_blob
 from mailraft.node.services.reparse import Reparser
@@ -294,18 +294,20 @@ class NodeServer:
 
     # ---- lifecycle -------------------------------------------------------------------------------
 
-    async def start(self, extra: Sequence[BoundService] = ()) -> str:
+    async def start(
+        self, extra: Sequence[BoundService] = (), wrap: HandlerWrapper | None = None
+    ) -> str:
         """Start serving, including the `extra` services, and return the listening address.
 
         Raises OSError if the port is in use, in which case everything is closed again.
         """
         try:
-            return await self._start(extra)
+            return await self._start(extra, wrap)
         except BaseException:
             await self.stop(0.0)
             raise
 
-    async def _start(self, extra: Sequence[BoundService]) -> str:
+    async def _start(self, extra: Sequence[BoundService], wrap: HandlerWrapper | None) -> str:
         options, runtime, sleep = self._options, self._runtime, self.timer.sleep
         server = self._new_server()
         page_cache = pages.PageCache(options.page_cache_bytes)
@@ -317,6 +319,7 @@ class NodeServer:
             self._version,
             self._stopping,
             extra=extra,
+            wrap=wrap,
             index=self.search_index,
             pages=page_cache,
         )

@@ -233,9 +233,14 @@ def _open(library: Any, address: str, credentials: AnyCredentials, options: Opti
 def build_server_options(
     connections_max: int, overrides: Options = ()
 ) -> list[tuple[str, int | str]]:
-    """Return SERVER_OPTIONS with a connection limit and the given overrides applied."""
+    """Return SERVER_OPTIONS with a connection limit and the given overrides applied.
+
+    gRPC accepts the largest request of any method. The interceptor enforces the limit of each
+    method, because gRPC's own rejection has no reason.
+    """
+    size_limit = ("grpc.max_receive_message_length", limits.LARGE_REQUEST_MAX_BYTES)
     connection_limit = ("grpc.max_allowed_incoming_connections", connections_max)
-    return _merge(SERVER_OPTIONS, [connection_limit, *overrides])
+    return _merge(SERVER_OPTIONS, [connection_limit, *overrides, size_limit])
 
 
 def add_port(

@@ -24,10 +24,13 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
 from mailraft.v1 import error_pb2
+from mailraft.wire import limits
+from mailraft.wire.advice import append_advice, remove_advice
 
 DOMAIN = "mailraft"
 STATUS_DETAILS_KEY = "grpc-status-details-bin"
 PUSHBACK_KEY = "grpc-retry-pushback-ms"
+REASON_KEY = "x-mailraft-reason"
 # These limits keep an error within the 8 KiB that gRPC allows for all trailers of a call.
 MESSAGE_MAX_CHARS = 1_000
 FIELDS_MAX = 20
@@ -79,6 +82,9 @@ class MailraftError(Exception):
         metadata: Mapping[str, str] | None = None,
         retry_after_ms: int | None = None,
     ) -> None:
+        if fields and not message:
+            message = "; ".join(f"{field}: {problem}" for field, problem in fields.items())
+        message = remove_advice(self.reason, message)
         self.message = message or (type(self).__doc__ or type(self).__name__).partition("\n")[0]
         super().__init__(self.message)
         self.detail = detail
@@ -96,13 +102,15 @@ class MailraftError(Exception):
         """The name of the error reason as it appears in ErrorInfo, such as OVER_QUOTA."""
         return error_pb2.ErrorReason.Name(self.reason).removeprefix(_PREFIX)
 
+    def format_message(self, chars_max: int = MESSAGE_MAX_CHARS) -> str:
+        """Return the message as it is sent to a caller, with advice on what to do."""
+        return append_advice(self.reason, self.message, chars_max)
+
     def to_status(self) -> status_pb2.Status:
         """Convert this error to a google.rpc.Status. A received status is returned unchanged."""
         if self.received is not None:
             return self.received
-        status = status_pb2.Status(
-            code=self.code.value[0], message=self.message[:MESSAGE_MAX_CHARS]
-        )
+        status = status_pb2.Status(code=self.code.value[0], message=self.format_message())
         metadata = dict(list(self.metadata.items())[:METADATA_MAX])
         info = error_details_pb2.ErrorInfo(domain=DOMAIN, reason=self.name, metadata=metadata)
         details: list[Message] = [info]
@@ -123,9 +131,10 @@ class MailraftError(Exception):
     def trailing_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the gRPC trailers for a call that fails with this error."""
         details = (STATUS_DETAILS_KEY, self.to_status().SerializeToString())
+        trailers = (details, (REASON_KEY, self.name)) if self.reason else (details,)
         if self.retry_after_ms is None:
-            return (details,)
-        return (details, (PUSHBACK_KEY, str(self.retry_after_ms)))
+            return trailers
+        return (*trailers, (PUSHBACK_KEY, str(self.retry_after_ms)))
 
 
 # ---- Conversion to and from gRPC statuses --------------------------------------------------------
@@ -136,7 +145,7 @@ async def abort(context: grpc.aio.ServicerContext[Any, Any], error: MailraftErro
     # The traceback refers to frames that hold both the request and this error. That cycle would
     # keep the request in memory until the next garbage collection.
     error.__traceback__ = error.__context__ = None
-    message = error.message[:MESSAGE_MAX_CHARS]
+    message = error.format_message() if error.received is None else error.received.message
     await context.abort(error.code, message, error.trailing_metadata())
 
 
@@ -163,6 +172,24 @@ def by_reason(
         metadata=texts,
         retry_after_ms=retry_after_ms,
     )
+
+
+def make_too_large_error(size_bytes: int) -> MessageTooLargeError:
+    """Return the error for a message that exceeds the limit of a log entry or of an upload."""
+    if size_bytes > limits.UPLOAD_MAX_BYTES:
+        problem = f"no call stores more than {limits.UPLOAD_MAX_BYTES} bytes"
+    else:
+        problem = (
+            f"this call stores at most {limits.MESSAGE_MAX_BYTES} bytes; send it as content.raw in "
+            "a separate DeliverMessages or AppendMessages call to a router, or call "
+            "BlobService.UploadBlob"
+        )
+    detail = error_pb2.MessageTooLarge(
+        size_bytes=size_bytes,
+        max_bytes=limits.MESSAGE_MAX_BYTES,
+        upload_max_bytes=limits.UPLOAD_MAX_BYTES,
+    )
+    return MessageTooLargeError(f"the message has {size_bytes} bytes, but {problem}", detail=detail)
 
 
 def from_status(status: status_pb2.Status) -> MailraftError:

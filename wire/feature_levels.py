@@ -68,6 +68,8 @@ MAILBOX_TOMBSTONES = 5
 SHARED_REDIRECTS = 5
 # An account can be frozen, and can exchange its name with an alias atomically.
 RENAMES = 5
+# Nodes accept the calls that another node forwards for a caller without a cluster map.
+FORWARDING = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 

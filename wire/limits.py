@@ -30,7 +30,7 @@ COLLECTION_NAME_MAX_BYTES = 128
 COLLECTION_MAX_BYTES = 512 * 1024 * 1024
 DOCUMENTS_PER_COLLECTION_MAX = 50_000
 
-# This limits a message that is sent in a single call. Larger messages must be uploaded.
+# This limits a message that is stored in one log entry. Larger messages are uploaded in parts.
 MESSAGE_MAX_BYTES = 3 * 1024 * 1024
 # This limits a message that is sent with UploadBlob. RFC 5321 sets no limit, but most mail servers
 # reject messages above 25 to 50 MiB.
@@ -41,11 +41,14 @@ UPLOAD_WINDOW_MS = 24 * 3600 * 1000
 UPLOAD_ABOVE_BYTES = 1024 * 1024
 # This limits a gRPC request or response. It fits one message of MESSAGE_MAX_BYTES with its framing.
 RPC_MAX_BYTES = 4 * 1024 * 1024
+# This limits a DeliverMessages or AppendMessages request that is larger because of raw content.
+LARGE_REQUEST_MAX_BYTES = 64 * 1024 * 1024
 # This is the error message for a mutation in a batch whose result does not fit in the response.
 BATCH_FULL_MESSAGE = (
     "the write was applied, but the batch response is full; retry with the same request_id"
 )
 NO_ROOM = BATCH_FULL_MESSAGE  # This is the released name. private-word: fixed
+APPEND_MESSAGES_MAX = 256
 DELIVERIES_PER_CALL_MAX = 256
 RECIPIENTS_PER_DELIVERY_MAX = 1_000
 RECIPIENTS_PER_CALL_MAX = 4_096

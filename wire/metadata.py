@@ -26,6 +26,11 @@ def decode_account(value: str) -> str:
     return unquote_to_bytes(value).decode()
 
 
+def is_routed(metadata: Iterable[tuple[str, str | bytes]] | None) -> bool:
+    """Return whether the sender of a call has a cluster map, with which it chose this server."""
+    return any(key == EPOCH_KEY for key, _ in metadata or ())
+
+
 def check_account(
     metadata: Iterable[tuple[str, str | bytes]] | None,
     account_id: str | None,

@@ -1,4 +1,4 @@
-"""Combines a storage node with its map follower and controller into a cluster member."""
+"""Combines a storage node with its map follower, controller and forwarder into a cluster member."""
 
 from __future__ import annotations
 
@@ -16,6 +16,36 @@ from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
 from mailraft.node.runtime.loop import now_s
 from mailraft.node.server import NodeOptions, NodeServer
+from mailraft.router.server.forwarding import Forwarder, LocalLeadership
+from mailraft.v1 import cluster_pb2
+
+_WILDCARD_HOSTS = ("0.0.0.0", "[::]")  # noqa: S104 - these are only compared
+
+
+class _NodeRoutes:
+    """Adapts a node and its cluster map to the ForwardingNode interface."""
+
+    def __init__(self, node: NodeServer, maps: ClusterMaps) -> None:
+        self._node, self._maps = node, maps
+        self.listen_address = ""
+
+    def get_map(self) -> cluster_pb2.ClusterMap:
+        return self._maps.current()
+
+    def get_leadership(self, shard: int) -> LocalLeadership | None:
+        for replica in self._node.replicas():
+            if replica.group == shard and not replica.stopped:
+                known = replica.leadership
+                return LocalLeadership(known.leader, known.term, known.leading)
+        return None
+
+    def resolve_address(self, address: str) -> str:
+        names = {each.name for each in self.get_map().nodes if each.address == address}
+        if self._node.node_name in names and self.listen_address:
+            # Behind NAT, a node may be unable to reach its own public address.
+            host, _, port = self.listen_address.rpartition(":")
+            return f"{'localhost' if host in _WILDCARD_HOSTS else host}:{port}"
+        return next((each.address for each in self._maps.peers() if each.name in names), address)
 
 
 class ClusterMember:
@@ -28,6 +58,7 @@ class ClusterMember:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._options, self._maps = options, maps
         self._node: NodeServer | None = None  # None until the map has caught up.
+        self._forwarder: Forwarder | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
     def checks(self) -> Mapping[str, str]:
@@ -47,8 +78,11 @@ class ClusterMember:
         meta = MetaGroup(maps, lambda: node.meta, stamp_ms=node.stamp_ms)
         controller = Controller(maps, meta, credentials, now_s=now_s)
         jobs = JobHandlers(meta, controller, now_s=now_s)
-        address = await node.start(
-            [AdminHandlers(meta, controller, jobs).service(), jobs.service()]
+        routes = _NodeRoutes(node, maps)
+        self._forwarder = Forwarder(routes, credentials)
+        address = routes.listen_address = await node.start(
+            [AdminHandlers(meta, controller, jobs).service(), jobs.service()],
+            self._forwarder.wrap_handlers,
         )
         self._tasks = [
             self._start_task(follower.run(meta, node.timer)),
@@ -62,6 +96,8 @@ class ClusterMember:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._node is not None:
             await self._node.stop(grace_s)
+        if self._forwarder is not None:
+            await self._forwarder.close()
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)

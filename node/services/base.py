@@ -177,6 +177,8 @@ class ResponseBudget:
 
 
 Handler = Callable[..., Any]
+# Given a node's generic gRPC handlers and its stop event, this returns handlers that precede them.
+HandlerWrapper = Callable[[Sequence[Any], asyncio.Event], Sequence[Any]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,13 @@ from grpc_reflection.v1alpha import reflection
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.accounts import login_state, logins, mailboxes
 from mailraft.node.services.accounts.accounts import AccountHandler
-from mailraft.node.services.base import BoundService, NodeBackend, bind_service, create_grpc_handler
+from mailraft.node.services.base import (
+    BoundService,
+    HandlerWrapper,
+    NodeBackend,
+    bind_service,
+    create_grpc_handler,
+)
 from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
 from mailraft.node.services.reading import blobs, flags, messages, recoverable
@@ -91,6 +97,7 @@ async def register(
     shards: NodeBackend | None = None,
     pages: PageCache | None = None,
     index: SearchIndex | None = None,
+    wrap: HandlerWrapper | None = None,
 ) -> health.aio.HealthServicer:
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
@@ -102,7 +109,7 @@ async def register(
     can also be passed as `shards`, its name in release 0.3.0. Set the event `stopping` before
     `server.stop()` to end the streams that never end by themselves. `extra` lists additional
     services to serve, such as those of the control plane. `pages` replaces the default page cache.
-    Without an `index`, searches read every message.
+    Without an `index`, searches read every message. `wrap` does not apply to tunneled calls.
     """
     node = shards if node is None else node
     if node is None or maps is None or version is None:
@@ -110,6 +117,8 @@ async def register(
     stopping = stopping or asyncio.Event()
     services = [*create_services(node, maps, version, stopping, pages=pages, index=index), *extra]
     handlers = [create_grpc_handler(each, node) for each in services]
+    if wrap is not None:
+        server.add_generic_rpc_handlers(tuple(wrap(handlers, stopping)))
     server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]
     reflection.enable_server_reflection(

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore import uid_sets
 from mailraft.v1 import common_pb2, message_pb2
-from mailraft.wire import errors, limits, tokens
+from mailraft.wire import errors, limits, request_ids, tokens
 
 RECIPIENTS_PER_CALL_MAX = limits.RECIPIENTS_PER_CALL_MAX
 TARGETS_PER_CALL_MAX = limits.TARGETS_PER_CALL_MAX
@@ -27,6 +27,8 @@ _ROLES = frozenset(common_pb2.MailboxRole.values())
 _VIEWS = frozenset(message_pb2.MessageView.values())
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 
+check_request_id = request_ids.check_request_id
+
 
 def bad_field_error(field: str, description: str) -> errors.BadFieldError:
     return errors.BadFieldError(f"{field}: {description}", fields={field: description})
@@ -38,15 +40,6 @@ def check_account_id(value: str) -> None:
         raise bad_field_error(
             "account_id", f"must be 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes long"
         )
-
-
-def check_request_id(value: bytes) -> None:
-    """Raise BAD_FIELD unless a request id is a UUIDv7 (RFC 9562 section 5.7).
-
-    The state machine checks the id's timestamp against the shard's clock.
-    """
-    if len(value) != 16 or value[6] >> 4 != 7 or value[8] >> 6 != 2:
-        raise bad_field_error("request_id", "must be a 16-byte UUIDv7")
 
 
 def normalize_keywords(value: Sequence[str], field: str) -> list[str]:

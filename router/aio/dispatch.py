@@ -55,7 +55,7 @@ from mailraft.router.core.methods import (
     is_small_mutation,
 )
 from mailraft.router.core.placeholder_map import make_placeholder_map
-from mailraft.router.core.recipients import ShardDelivery, split_by_shard
+from mailraft.router.core.recipients import ShardDelivery, check_delivery_counts, split_by_shard
 from mailraft.v1 import batch_pb2, cluster_pb2, common_pb2, delivery_pb2
 from mailraft.wire import batch_limit, errors, limits, tracing
 from mailraft.wire import credentials as wire_credentials
@@ -518,11 +518,7 @@ class Dispatcher:
     async def _deliver_all(
         self, request: delivery_pb2.DeliverMessagesRequest, end_s: float
     ) -> delivery_pb2.DeliverMessagesResponse:
-        _check_count("deliveries", len(request.deliveries), limits.DELIVERIES_PER_CALL_MAX)
-        recipients = sum(len(delivery.recipients) for delivery in request.deliveries)
-        if recipients > limits.RECIPIENTS_PER_CALL_MAX:
-            problem = f"must have at most {limits.RECIPIENTS_PER_CALL_MAX} recipients in total"
-            raise errors.BadFieldError(f"deliveries: {problem}", fields={"deliveries": problem})
+        check_delivery_counts(request)
         write_options = request.write_options if request.HasField("write_options") else None
         results = await _run_concurrently(
             self.deliver(delivery, write_options, end_s) for delivery in request.deliveries

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +37,10 @@ Metadata = Sequence[tuple[str, str]]
 class NodeConnection:
     """One gRPC channel to a node. The outcome of every call is recorded in `loads`."""
 
-    def __init__(self, address: str, channel: grpc.aio.Channel, loads: NodeLoads) -> None:
+    def __init__(
+        self, address: str, channel: grpc.aio.Channel, loads: NodeLoads, metadata: Metadata = ()
+    ) -> None:
+        self._metadata = metadata
         self.address = address
         self.calls_in_flight = 0
         self.bytes_in_flight = 0
@@ -95,7 +98,9 @@ class NodeConnection:
                     response = method.response.FromString(raw)
                 else:
                     call = self._get_callable(method)
-                    response = await call(request, timeout=timeout_s, metadata=metadata)
+                    response = await call(
+                        request, timeout=timeout_s, metadata=(*metadata, *self._metadata)
+                    )
             except grpc.aio.AioRpcError as error:
                 raise self.classify_failure(error, started_s) from None
             except errors.MailraftError as error:
@@ -114,7 +119,9 @@ class NodeConnection:
         """Yield the responses of a server-streaming call. It raises the same errors as `unary`."""
         with self._hold_stream_slot():
             await self._connect(timeout_s)
-            call = self._get_callable(method)(request, timeout=timeout_s, metadata=metadata)
+            call = self._get_callable(method)(
+                request, timeout=timeout_s, metadata=(*metadata, *self._metadata)
+            )
             try:
                 async for response in call:
                     yield response
@@ -135,7 +142,7 @@ class NodeConnection:
                 f"too many streams to {self.address} are open ({self.streams})"
             )
         await self._connect(timeout_s)
-        call = self._get_callable(method)(timeout=timeout_s, metadata=metadata)
+        call = self._get_callable(method)(timeout=timeout_s, metadata=(*metadata, *self._metadata))
         self.streams += 1
         call.add_done_callback(self._on_stream_done)
         return call
@@ -164,7 +171,7 @@ class NodeConnection:
     def _open_tunnel(self) -> None:
         self._tunnel_demand += 1
         if ClientTunnel.is_worthwhile(self._tunnel_demand) and not self._closed:
-            self._tunnel = ClientTunnel(self._channel)
+            self._tunnel = ClientTunnel(self._channel, self._metadata)
             self._tunnels.add(self._tunnel.task)
             self._tunnel.task.add_done_callback(self._tunnels.discard)
 
@@ -233,9 +240,19 @@ class NodeConnection:
 
 
 class ConnectionPool:
-    """The connections to all nodes, indexed by address."""
+    """The connections to all nodes, indexed by address.
 
-    def __init__(self, credentials: wire_credentials.AnyCredentials) -> None:
+    `metadata` is added to every call, and `resolve` maps an address to the one that is dialed.
+    """
+
+    def __init__(
+        self,
+        credentials: wire_credentials.AnyCredentials,
+        *,
+        metadata: Metadata = (),
+        resolve: Callable[[str], str] = str,
+    ) -> None:
+        self._metadata, self._resolve = metadata, resolve
         self.loads = NodeLoads(time.monotonic)
         self._credentials = credentials
         self._nodes: dict[tuple[str, bool], NodeConnection] = {}
@@ -255,9 +272,11 @@ class ConnectionPool:
         connection = self._nodes.get((address, streams))
         if connection is None:
             options = wire_credentials.OWN_CONNECTION if streams else ()
-            channel = wire_credentials.open_channel(address, self._credentials, options)
+            channel = wire_credentials.open_channel(
+                self._resolve(address), self._credentials, options
+            )
             connection = self._nodes[address, streams] = NodeConnection(
-                address, channel, self.loads
+                address, channel, self.loads, self._metadata
             )
         return connection
 

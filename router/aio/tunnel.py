@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
@@ -47,7 +48,8 @@ class ClientTunnel:
     `replace_after_s` is the earliest time at which a new tunnel may replace this one.
     """
 
-    def __init__(self, channel: grpc.aio.Channel) -> None:
+    def __init__(self, channel: grpc.aio.Channel, metadata: Sequence[tuple[str, str]] = ()) -> None:
+        self._metadata = metadata
         self.replace_after_s = time.monotonic() + LIFETIME_S
         self._opened = self._retired = self._silent = False
         self._call_id = 0
@@ -122,7 +124,9 @@ class ClientTunnel:
             open_stream = channel.stream_stream(
                 PATH, pb.TunnelRequest.SerializeToString, pb.TunnelResponse.FromString
             )
-            stream = open_stream(timeout=LIFETIME_S + 2 * limits.DEADLINE_MAX_MS / 1000)
+            stream = open_stream(
+                timeout=LIFETIME_S + 2 * limits.DEADLINE_MAX_MS / 1000, metadata=self._metadata
+            )
         except grpc.aio.UsageError:  # The channel has been closed in the meantime.
             return
         timer = asyncio.get_running_loop().call_later(LIFETIME_S, self.retire)

@@ -97,7 +97,7 @@ def split_by_shard(
         return [
             ShardDelivery(delivery, find_shard(recipients[0].account_id), [0], results)
         ], results
-    rejection = _validate_recipients(delivery)
+    rejection = validate_recipients(delivery)
     if rejection is not None:
         return [], [to_recipient_result(rejection)] * len(recipients)
     by_shard: dict[int, list[int]] = {}
@@ -120,12 +120,26 @@ def to_recipient_result(error: errors.MailraftError) -> delivery_pb2.RecipientRe
     return delivery_pb2.RecipientResult(
         code=error.code.value[0],
         reason=error.reason,
-        message=error.message,
+        message=error.format_message(),
         retry_after_ms=error.retry_after_ms or 0,
     )
 
 
-def _validate_recipients(delivery: delivery_pb2.Delivery) -> errors.MailraftError | None:
+def check_delivery_counts(request: delivery_pb2.DeliverMessagesRequest) -> None:
+    """Raise BadFieldError if a request has no deliveries, or too many deliveries or recipients."""
+    count = len(request.deliveries)
+    if not 1 <= count <= limits.DELIVERIES_PER_CALL_MAX:
+        problem = f"must have 1 to {limits.DELIVERIES_PER_CALL_MAX} entries, not {count}"
+    elif (
+        sum([len(each.recipients) for each in request.deliveries]) > limits.RECIPIENTS_PER_CALL_MAX
+    ):
+        problem = f"must have at most {limits.RECIPIENTS_PER_CALL_MAX} recipients in total"
+    else:
+        return
+    raise errors.BadFieldError(fields={"deliveries": problem})
+
+
+def validate_recipients(delivery: delivery_pb2.Delivery) -> errors.MailraftError | None:
     """Return an error if a delivery has too many recipients or a duplicate one, otherwise None.
 
     A node rejects such a delivery entirely, so splitting it by shard must not let parts of it

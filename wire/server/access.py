@@ -1,9 +1,9 @@
 """Authentication of callers, and the table of the roles that may call each RPC.
 
 A caller's role is the organizational unit (OU) of its certificate, which the cluster's certificate
-authority signed. Only a router may call on behalf of another principal (PRINCIPAL_KEY), whose role
-then applies. An RPC that is not in the table is denied to all roles. Plaintext connections
-(--insecure, loopback only) have no roles, and may call everything.
+authority signed. Only a router, or a node that forwards a call, may call on behalf of another
+principal (PRINCIPAL_KEY), whose role then applies. An RPC that is not in the table is denied to all
+roles. Plaintext connections (--insecure, loopback only) have no roles, and may call everything.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from mailraft.wire.server import account_scope
 from mailraft.wire.server.account_scope import AccountScope
 
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
+# With this key, a node has the role of a router for the methods in FORWARDABLE.
+FORWARDED_KEY = "x-mailraft-forwarded"
 
 
 class Role(enum.StrEnum):
@@ -75,6 +77,15 @@ TABLE: Mapping[str, frozenset[Role]] = {
     **{path: _convert_roles(method.policy) for path, method in _METHODS.items()},
     **dict.fromkeys(_STANDARD_PATHS, ALL_ROLES),
 }
+# A node forwards only calls for mail that a router may make under its own name. Its certificate
+# thus never gives access to an operator's methods.
+FORWARDABLE = frozenset(
+    path
+    for path, method in method_policies.load_methods(method_policies.PUBLIC_PACKAGE).items()
+    if Role.ROUTER in TABLE[path]
+    and Role.NODE not in TABLE[path]
+    and method.descriptor.containing_service.name != "SessionService"
+)
 _AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
 _CREATE_ACCOUNT = "/mailraft.v1.AccountService/CreateAccount"
@@ -202,7 +213,7 @@ def _build_principal(
 
 
 def authorize_method(
-    method: str, caller: Principal | None, metadata: Iterable[tuple[str, str | bytes]]
+    method: str, caller: Principal | None, metadata: Sequence[tuple[str, str | bytes]]
 ) -> Principal | None:
     """Check that a caller may call a method, and return the principal that the call acts for.
 
@@ -211,6 +222,8 @@ def authorize_method(
     """
     if caller is None:
         return None
+    if caller.role is Role.NODE and method in FORWARDABLE and FORWARDED_KEY in dict(metadata):
+        caller = Principal(Role.ROUTER, caller.name)
     forwarded = [value for key, value in metadata if key == PRINCIPAL_KEY]
     if forwarded:
         if caller.role is not Role.ROUTER or len(forwarded) != 1:

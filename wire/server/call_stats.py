@@ -50,6 +50,7 @@ class ServedCall:
     items: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     shard: int | None = None
     trace_id: str = ""
+    request_bytes: int = 0
     _longest_s: float = 0.0
 
     @property

@@ -8,9 +8,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from typing import Any
 
-from mailraft.wire import errors
-from mailraft.wire.server.rate_limits import CallerLimiter, CallerUsage
+from mailraft.wire import errors, limits
+from mailraft.wire.credentials import MESSAGE_OVERHEAD_BYTES
+from mailraft.wire.server.rate_limits import CallerLimiter, CallerUsage, OpenCall
 
+REQUEST_MAX_BYTES = limits.RPC_MAX_BYTES + MESSAGE_OVERHEAD_BYTES
 # A unary request must arrive completely within this time.
 RECEIVE_TIMEOUT_S = 30.0
 # After the server has waited this long in total for an upload, the minimum rate applies.
@@ -49,7 +51,8 @@ async def receive_request(context: Any, usage: CallerUsage | None, bytes_max: in
 def _check_size(raw: bytes, bytes_max: int | None) -> None:
     if bytes_max is not None and len(raw) > bytes_max:
         raise errors.LimitReachedError(
-            f"the request has {len(raw)} bytes, but the limit is {bytes_max}",
+            f"the request has {len(raw)} bytes, but the limit is {bytes_max}; split it, or send "
+            "large messages in a separate call of DeliverMessages or AppendMessages",
             metadata={"limit": "message_bytes", "max": str(bytes_max)},
         )
 
@@ -62,6 +65,7 @@ class RequestStream:
     """
 
     is_upload = False  # An upload must sustain UPLOAD_BYTES_PER_S_MIN.
+    open_call: OpenCall | None = None
 
     def __init__(
         self,
@@ -76,6 +80,11 @@ class RequestStream:
         self._bytes_max = bytes_max
         self._ended = False
         self._bytes, self._waited_s = 0, 0.0
+
+    def hold(self, size_bytes: int) -> None:
+        """Reserve memory that the handler keeps until the call ends, or raise OverloadedError."""
+        if self.open_call is not None:
+            self.open_call.hold(size_bytes)
 
     def __aiter__(self) -> RequestStream:
         return self

@@ -21,9 +21,8 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from mailraft.v1 import batch_pb2, delivery_pb2
-from mailraft.wire import errors, limits, tracing
-from mailraft.wire.credentials import MESSAGE_OVERHEAD_BYTES
-from mailraft.wire.server import access, tunnel
+from mailraft.wire import errors, metadata, tracing
+from mailraft.wire.server import access, large_requests, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.account_scope import filter_request
 from mailraft.wire.server.call_stats import (
@@ -33,7 +32,13 @@ from mailraft.wire.server.call_stats import (
     set_current_call,
     to_error,
 )
-from mailraft.wire.server.incoming import RequestStream, drain, read_raw_requests, receive_request
+from mailraft.wire.server.incoming import (
+    REQUEST_MAX_BYTES,
+    RequestStream,
+    drain,
+    read_raw_requests,
+    receive_request,
+)
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerUsage, OpenCall
 
 if TYPE_CHECKING:
@@ -42,7 +47,6 @@ else:
     _Interceptor = grpc.aio.ServerInterceptor
 
 _API = "/mailraft.v1."
-_REQUEST_MAX_BYTES = limits.RPC_MAX_BYTES + MESSAGE_OVERHEAD_BYTES
 # These exceptions end a call that was aborted or that the caller cancelled.
 _CALL_ENDED = (grpc.aio.BaseError, asyncio.CancelledError, GeneratorExit)
 
@@ -128,6 +132,7 @@ class _InterceptedMethod:
         self._client_streaming = handler.request_streaming
         self._streaming = handler.request_streaming or handler.response_streaming
         self._is_upload = handler.request_streaming and not handler.response_streaming
+        self._content_path = large_requests.CONTENT_PATHS.get(path)
         self._operator_only = access.TABLE.get(path) == access.OPERATOR_ONLY
         # Admission control does not apply to calls between nodes, health checks and reflection.
         self._admission = server.admission if path.startswith(_API) else None
@@ -149,6 +154,7 @@ class _InterceptedMethod:
             if request is None and merge_denials is not None:
                 return merge_denials(None)
             call, started_s = self._start_call(request), time.monotonic()
+            call.request_bytes = open_call.request_bytes
             try:
                 with tracing.server_span(self._name, context):
                     call.trace_id = tracing.trace_id()
@@ -212,20 +218,21 @@ class _InterceptedMethod:
                 )
             access.set_caller(caller)
             usage = callers.get_usage(presented)
-            # gRPC's own size limit is set for nodes, which send each other larger messages.
+            # Nodes send each other larger messages, to which only gRPC's own limit applies.
             from_node = presented is not None and presented.role is Role.NODE
-            bytes_max = None if from_node else _REQUEST_MAX_BYTES
+            bytes_max = None if from_node else REQUEST_MAX_BYTES
             open_call = callers.open(usage, self._admission, streaming=self._streaming)
             if self._client_streaming:
                 if self._operator_only:
                     self._record(None, caller, context)
-                return open_call, self._open_request_stream(context, usage, bytes_max), None
-            is_tunneled = isinstance(context, tunnel.TunneledCall)
-            raw = (
-                context.request if is_tunneled else await receive_request(context, usage, bytes_max)
-            )
+                return (
+                    open_call,
+                    self._open_request_stream(context, open_call, usage, bytes_max),
+                    None,
+                )
+            raw = await self._receive(context, open_call, usage, bytes_max)
+            open_call.request_bytes = len(raw)
             callers.take(usage, "bytes", len(raw))
-            open_call.hold(len(raw))
             request = self._parse(raw)
             if self._operator_only:
                 self._record(request, caller, context)
@@ -253,6 +260,19 @@ class _InterceptedMethod:
             raise
         return open_call, request, merge_denials
 
+    async def _receive(
+        self, context: Any, open_call: OpenCall, usage: CallerUsage | None, bytes_max: int | None
+    ) -> bytes:
+        """Read the single serialized request of a call, and reserve its memory."""
+        if isinstance(context, tunnel.TunneledCall):
+            raw = context.request
+        elif self._content_path and not metadata.is_routed(context.invocation_metadata()):
+            return await large_requests.receive_mail_request(context, open_call, self._content_path)
+        else:
+            raw = await receive_request(context, usage, bytes_max)
+        open_call.hold(len(raw))
+        return raw
+
     def _record(
         self, request: Any, caller: Principal | None, context: Any, denial_reason: str = ""
     ) -> None:
@@ -267,7 +287,7 @@ class _InterceptedMethod:
             self._server.record(entry)
 
     def _open_request_stream(
-        self, context: Any, usage: CallerUsage | None, bytes_max: int | None
+        self, context: Any, open_call: OpenCall, usage: CallerUsage | None, bytes_max: int | None
     ) -> Any:
         """Create the request iterator that is passed to the handler of a client-streaming
         method.
@@ -277,7 +297,7 @@ class _InterceptedMethod:
             calls = RequestStream(self._parse, context, callers, None, bytes_max)
             return tunnel.AdmittedTunnel(calls, self._server.serve_tunneled)
         requests = RequestStream(self._parse, context, callers, usage, bytes_max)
-        requests.is_upload = self._is_upload
+        requests.is_upload, requests.open_call = self._is_upload, open_call
         return requests
 
     def _parse(self, raw: bytes) -> Any:

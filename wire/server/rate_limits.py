@@ -26,6 +26,10 @@ BURST_S = 2.0
 HELD_BYTES_MAX = 512 * 1024 * 1024
 HELD_BYTES_PER_CALLER_MAX = HELD_BYTES_MAX // 2
 CONCURRENT_RECEIVES_MAX = 16  # gRPC briefly holds each request twice, which makes 128 MiB.
+# These limit the requests that may carry large messages (large_requests.py): how many one caller
+# sends at a time, and on how many large ones the server works.
+MAIL_RECEIVES_MAX = 8
+LARGE_REQUESTS_MAX = 3
 TRACKED_CALLERS_MAX = 1_024
 # The retry delay grows with the rejection rate. If n callers respect it, there are about 10 *
 # sqrt(n) rejections per second, so rejections stay cheap for any number of callers.
@@ -121,6 +125,7 @@ class CallerUsage:
     def __init__(self, limits: CallerLimits) -> None:
         self.calls = self.streams = self.held_bytes = 0
         self.receiving = asyncio.Semaphore(CONCURRENT_RECEIVES_MAX)
+        self.receiving_mail = asyncio.Semaphore(MAIL_RECEIVES_MAX)
         self.rates = {
             "calls": TokenBucket(limits.calls_per_s),
             "recipients": TokenBucket(limits.recipients_per_s),
@@ -135,7 +140,15 @@ class CallerUsage:
 class OpenCall:
     """Accounts for one open call and the memory that its request occupies."""
 
-    __slots__ = ("_admission", "_callers", "_held_bytes", "_streaming", "_usage")
+    __slots__ = (
+        "_admission",
+        "_callers",
+        "_held_bytes",
+        "_is_large",
+        "_streaming",
+        "_usage",
+        "request_bytes",
+    )
 
     def __init__(
         self,
@@ -146,7 +159,18 @@ class OpenCall:
     ) -> None:
         self._callers, self._usage, self._admission = callers, usage, admission
         self._streaming = streaming
-        self._held_bytes = 0
+        self._held_bytes = self.request_bytes = 0
+        self._is_large = False
+
+    @property
+    def receiving_mail(self) -> asyncio.Semaphore:
+        """The caller's limit on concurrent receives of requests that may be large."""
+        return (self._usage or self._callers).receiving_mail
+
+    async def hold_large(self) -> None:
+        """Wait for one of the places for a large request, and keep it until `close()`."""
+        await self._callers.large_requests.acquire()
+        self._is_large = True
 
     def hold(self, size_bytes: int) -> None:
         """Reserve memory for a request until `close()`. Raise OverloadedError at the limit."""
@@ -167,6 +191,8 @@ class OpenCall:
         """Release the call's concurrency slot and its reserved memory. Call this exactly once."""
         if self._admission is not None:
             self._admission.leave(streaming=self._streaming)
+        if self._is_large:
+            self._callers.large_requests.release()
         self._callers.held_bytes -= self._held_bytes
         if self._usage is not None:
             self._usage.held_bytes -= self._held_bytes
@@ -181,6 +207,8 @@ class CallerLimiter:
         self._limits, self._now = limits, now
         self._usage_by_caller: dict[str, CallerUsage] = {}
         self.held_bytes = 0
+        self.receiving_mail = asyncio.Semaphore(MAIL_RECEIVES_MAX)  # All exempt callers share it.
+        self.large_requests = asyncio.Semaphore(LARGE_REQUESTS_MAX)
 
     def get_usage(self, caller: Principal | None) -> CallerUsage | None:
         """Return the usage record of a caller, or None if it is exempt from limits.

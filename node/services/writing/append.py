@@ -9,9 +9,9 @@ from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import documents, internal_time, mutations
 from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import delivery_pb2 as pb
-from mailraft.wire import bodies, feature_levels, tokens
+from mailraft.wire import bodies, feature_levels, limits, tokens
 
-ITEMS_MAX = 256
+ITEMS_MAX = limits.APPEND_MESSAGES_MAX
 
 
 async def AppendMessages(

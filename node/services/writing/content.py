@@ -24,7 +24,7 @@ from mailraft.node.services.mime.derive import (
     derive,
     is_complete,
 )
-from mailraft.v1 import delivery_pb2, error_pb2, message_pb2
+from mailraft.v1 import delivery_pb2, message_pb2
 from mailraft.wire import bodies, errors, limits
 
 # Larger messages are hashed and compressed in a worker thread, which releases the GIL, so that they
@@ -113,7 +113,7 @@ async def prepare(
     if not size_bytes:
         raise validate.bad_field_error(field, "must not be empty")
     if size_bytes > limits.MESSAGE_MAX_BYTES:
-        raise _too_large_error(size_bytes)
+        raise errors.make_too_large_error(size_bytes)
     budget.consume(size_bytes)
     received = data, size_bytes, sha256, client_dictionary
     if size_bytes <= INLINE_MAX_BYTES:
@@ -146,18 +146,6 @@ def complete_derived(native_result: NativeDerived | None, raw: bytes) -> tuple[b
         return native_result.derived, [*map(threads.hash_message_id, native_result.thread_ids[:])]
     derived = derive(raw) if native_result is None else complete_derivation(native_result, raw)
     return derived.SerializeToString(deterministic=True), threads.compute_keys(derived)
-
-
-def _too_large_error(size_bytes: int) -> errors.MessageTooLargeError:
-    return errors.MessageTooLargeError(
-        f"the message has {size_bytes} bytes, but the limit is {limits.MESSAGE_MAX_BYTES} "
-        f"bytes in a call and {limits.UPLOAD_MAX_BYTES} bytes with BlobService.UploadBlob",
-        detail=error_pb2.MessageTooLarge(
-            size_bytes=size_bytes,
-            max_bytes=limits.MESSAGE_MAX_BYTES,
-            upload_max_bytes=limits.UPLOAD_MAX_BYTES,
-        ),
-    )
 
 
 def _prepare(

@@ -45,5 +45,5 @@ def set_error(results: Iterable[pb.RecipientResult], error: errors.MailraftError
         result.Clear()
         result.code = error.code.value[0]
         result.reason = error.reason
-        result.message = error.message[:256]
+        result.message = error.format_message(256)
         result.retry_after_ms = error.retry_after_ms or 0

@@ -82,6 +82,13 @@ class _UploadStream:
         )
         if self._node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
             begin.ignore_quota = header.ignore_quota
+        if stored := self._find_previously_stored():
+            # The barrier confirms the leadership, and gives the level an entry to wait for.
+            barrier = command_pb2.Command(read_barrier=command_pb2.ReadBarrier())
+            call = self._make_call()
+            return await self._confirm(
+                stored, await mutations.propose(self._replica, barrier, call)
+            )
         committed = await self._commit(command_pb2.Command(begin_upload=begin))
         try:
             reply = mutations.unwrap_reply(committed)
@@ -89,10 +96,7 @@ class _UploadStream:
             stored = self._find_previously_stored()
             if stored is None:
                 raise
-            stored.served.CopyFrom(
-                await self._level.wait_until_met(self._replica, committed, self._make_call())
-            )
-            return stored
+            return await self._confirm(stored, committed)
         outcome = reply.upload
         if not outcome.HasField("blob"):
             await self._resume(outcome.offset_bytes)
@@ -105,11 +109,19 @@ class _UploadStream:
             expires_time_ms=outcome.expires_ms,
         )
 
+    async def _confirm(
+        self, stored: pb.UploadBlobResponse, committed: CommitResult
+    ) -> pb.UploadBlobResponse:
+        stored.served.CopyFrom(
+            await self._level.wait_until_met(self._replica, committed, self._make_call())
+        )
+        return stored
+
     def _find_previously_stored(self) -> pb.UploadBlobResponse | None:
         """Return the blob that an earlier attempt of the same delivery or append stored, if any.
 
-        That message already counts against the quota, so the retry must not be rejected because of
-        it.
+        The retry must neither store the bytes again, nor be rejected because that message already
+        counts against the quota.
         """
         header, view = self._header, self._replica.view
         request_record = find_request_result(view, header.for_request_id, header.account_id)
@@ -218,21 +230,15 @@ def _validate_header(header: pb.UploadHeader) -> None:
             "must be empty because an upload does not change the account state",
         )
     if not header.size_bytes:
-        raise validate.bad_field_error("size_bytes", "must not be 0")
+        raise validate.bad_field_error(
+            "size_bytes", "must not be 0; only a router can determine it for this call"
+        )
     if len(header.sha256) != hashlib.sha256().digest_size:
         raise validate.bad_field_error("sha256", "must be 32 bytes long")
     if header.offset_bytes > header.size_bytes:
         raise validate.bad_field_error("offset_bytes", "must not exceed size_bytes")
     if header.size_bytes > limits.UPLOAD_MAX_BYTES:
-        raise errors.MessageTooLargeError(
-            f"the upload has {header.size_bytes} bytes, but the limit is "
-            f"{limits.UPLOAD_MAX_BYTES} bytes",
-            detail=error_pb2.MessageTooLarge(
-                size_bytes=header.size_bytes,
-                max_bytes=limits.MESSAGE_MAX_BYTES,
-                upload_max_bytes=limits.UPLOAD_MAX_BYTES,
-            ),
-        )
+        raise errors.make_too_large_error(header.size_bytes)
 
 
 async def _next_chunk(requests: AsyncIterator[pb.UploadBlobRequest]) -> bytes:
@@ -254,6 +260,7 @@ async def _next_chunk(requests: AsyncIterator[pb.UploadBlobRequest]) -> bytes:
         raise validate.bad_field_error(
             "chunk.data", f"must be 1 to {limits.CHUNK_BYTES} bytes long"
         )
-    if google_crc32c.value(data) != request.chunk.crc32c:
+    # Without the checksum of a chunk, the hash of the blob still detects any damage.
+    if request.chunk.crc32c not in (0, google_crc32c.value(data)):
         raise errors.ContentMismatchError("a chunk does not match its CRC32C checksum")
     return data

@@ -40,10 +40,11 @@ class BatchServiceStub:
     state as min_state. All calls share one deadline. The metadata key x-mailraft-account is not
     sent.
 
-    A node handles the items that it can, and returns NOT_LEADER or STALE_ROUTE for the others. A
-    router splits the batch by shard and merges the results. The entire batch fails only with
-    BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or with an authentication or
-    authorization error.
+    A router splits the batch by shard and merges the results. A node that does not forward the
+    call (see common.proto) handles the items that it can, and returns NOT_LEADER or STALE_ROUTE for
+    the others. The entire batch fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED
+    if it is too large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization
+    error.
     """
 
 @_typing.type_check_only
@@ -56,10 +57,11 @@ class BatchServiceAsyncStub(BatchServiceStub):
     state as min_state. All calls share one deadline. The metadata key x-mailraft-account is not
     sent.
 
-    A node handles the items that it can, and returns NOT_LEADER or STALE_ROUTE for the others. A
-    router splits the batch by shard and merges the results. The entire batch fails only with
-    BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or with an authentication or
-    authorization error.
+    A router splits the batch by shard and merges the results. A node that does not forward the
+    call (see common.proto) handles the items that it can, and returns NOT_LEADER or STALE_ROUTE for
+    the others. The entire batch fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED
+    if it is too large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization
+    error.
     """
 
 class BatchServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -75,10 +77,11 @@ class BatchServiceServicer(metaclass=_abc_1.ABCMeta):
         state as min_state. All calls share one deadline. The metadata key x-mailraft-account is not
         sent.
 
-        A node handles the items that it can, and returns NOT_LEADER or STALE_ROUTE for the others. A
-        router splits the batch by shard and merges the results. The entire batch fails only with
-        BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or with an authentication or
-        authorization error.
+        A router splits the batch by shard and merges the results. A node that does not forward the
+        call (see common.proto) handles the items that it can, and returns NOT_LEADER or STALE_ROUTE for
+        the others. The entire batch fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED
+        if it is too large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization
+        error.
         """
 
 def add_BatchServiceServicer_to_server(servicer: BatchServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

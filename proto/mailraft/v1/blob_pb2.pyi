@@ -135,8 +135,8 @@ Global___GetBlobResponse: _TypeAlias = GetBlobResponse  # noqa: Y015
 
 @_typing.final
 class UploadBlobRequest(_message.Message):
-    """One message of an upload. The client sends a header, then chunks until the declared size is
-    reached, and then half-closes the stream.
+    """One message of an upload. The client sends a header, then the chunks, and then
+    half-closes the stream.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -177,19 +177,21 @@ class UploadHeader(_message.Message):
     IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
-    """Identifies the upload within the account."""
+    """Identifies the upload within the account. Without size_bytes or sha256, the same ID with other
+    bytes is another upload.
+    """
     size_bytes: _builtins.int
-    """The size of the entire blob."""
+    """Optional: the size of the entire blob."""
     sha256: _builtins.bytes
-    """The 32-byte SHA-256 hash of the entire blob."""
+    """Optional: the 32-byte SHA-256 hash of the entire blob."""
     offset_bytes: _builtins.int
     """The offset of the first chunk: 0, or the offset that an earlier attempt reached. If it differs
     from the number of stored bytes, the error UPLOAD_OFFSET_MISMATCH reports the correct offset.
     """
     for_request_id: _builtins.bytes
     """Optional: the request_id of the delivery or append that will use the blob. If that request has
-    already stored these bytes in this account, the upload returns the existing blob_id instead of
-    OVER_QUOTA, so that a retry succeeds.
+    already stored these bytes in this account, the upload returns the existing blob_id, so that a
+    retry stores nothing and cannot fail with OVER_QUOTA.
     """
     ignore_quota: _builtins.bool
     """See AppendMessagesRequest.ignore_quota."""
@@ -222,9 +224,9 @@ class BlobChunk(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     CRC32C_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
-    """Between 1 byte and 256 KiB."""
+    """Between 1 byte and 256 KiB, or up to 4 MiB in an upload without size_bytes or sha256."""
     crc32c: _builtins.int
-    """The CRC-32C of `data` (RFC 3720 section 12.1)."""
+    """The CRC-32C of `data` (RFC 3720 section 12.1). In an upload, 0 is not verified."""
     def __init__(
         self,
         *,

@@ -60,18 +60,23 @@ class BlobServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetBlob(self, request, context):
-        """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. Errors:
-        BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
+        """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. If the response is
+        `truncated`, use DownloadBlob. Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UploadBlob(self, request_iterator, context):
-        """Stores bytes for a later AppendMessages or DeliverMessages call. It is intended for messages
-        above 1 MiB, and accepts up to 50 MiB. The blob is removed after 24 hours unless a message
-        references it. An interrupted upload can be resumed with the same request_id. Errors:
-        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
+        """Stores up to 50 MiB for a later AppendMessages or DeliverMessages call. The blob is removed
+        after 24 hours unless a message references it.
+
+        The header needs only account_id and request_id, and a chunk only its data. The server then
+        collects the blob in memory, and a retry sends it again from the start. With size_bytes and
+        sha256, the chunks are stored as they arrive, and an interrupted upload must be resumed at an
+        offset. A node that does not forward the call (see common.proto) requires both fields.
+
+        Errors: MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,14 +38,19 @@ class BlobServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BlobServiceAsyncStub: ...
     GetBlob: _grpc.UnaryUnaryMultiCallable[_blob_pb2.GetBlobRequest, _blob_pb2.GetBlobResponse]
-    """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. Errors:
-    BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
+    """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. If the response is
+    `truncated`, use DownloadBlob. Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
     """
     UploadBlob: _grpc.StreamUnaryMultiCallable[_blob_pb2.UploadBlobRequest, _blob_pb2.UploadBlobResponse]
-    """Stores bytes for a later AppendMessages or DeliverMessages call. It is intended for messages
-    above 1 MiB, and accepts up to 50 MiB. The blob is removed after 24 hours unless a message
-    references it. An interrupted upload can be resumed with the same request_id. Errors:
-    MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
+    """Stores up to 50 MiB for a later AppendMessages or DeliverMessages call. The blob is removed
+    after 24 hours unless a message references it.
+
+    The header needs only account_id and request_id, and a chunk only its data. The server then
+    collects the blob in memory, and a retry sends it again from the start. With size_bytes and
+    sha256, the chunks are stored as they arrive, and an interrupted upload must be resumed at an
+    offset. A node that does not forward the call (see common.proto) requires both fields.
+
+    Errors: MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
     """
     DownloadBlob: _grpc.UnaryStreamMultiCallable[_blob_pb2.DownloadBlobRequest, _blob_pb2.DownloadBlobResponse]
     """Streams a blob of any size, or a range of it. Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND,
@@ -61,14 +66,19 @@ class BlobServiceStub:
 class BlobServiceAsyncStub(BlobServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetBlob: _aio.UnaryUnaryMultiCallable[_blob_pb2.GetBlobRequest, _blob_pb2.GetBlobResponse]  # type: ignore[assignment]
-    """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. Errors:
-    BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
+    """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. If the response is
+    `truncated`, use DownloadBlob. Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
     """
     UploadBlob: _aio.StreamUnaryMultiCallable[_blob_pb2.UploadBlobRequest, _blob_pb2.UploadBlobResponse]  # type: ignore[assignment]
-    """Stores bytes for a later AppendMessages or DeliverMessages call. It is intended for messages
-    above 1 MiB, and accepts up to 50 MiB. The blob is removed after 24 hours unless a message
-    references it. An interrupted upload can be resumed with the same request_id. Errors:
-    MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
+    """Stores up to 50 MiB for a later AppendMessages or DeliverMessages call. The blob is removed
+    after 24 hours unless a message references it.
+
+    The header needs only account_id and request_id, and a chunk only its data. The server then
+    collects the blob in memory, and a retry sends it again from the start. With size_bytes and
+    sha256, the chunks are stored as they arrive, and an interrupted upload must be resumed at an
+    offset. A node that does not forward the call (see common.proto) requires both fields.
+
+    Errors: MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
     """
     DownloadBlob: _aio.UnaryStreamMultiCallable[_blob_pb2.DownloadBlobRequest, _blob_pb2.DownloadBlobResponse]  # type: ignore[assignment]
     """Streams a blob of any size, or a range of it. Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND,
@@ -87,8 +97,8 @@ class BlobServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _blob_pb2.GetBlobRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_blob_pb2.GetBlobResponse, _abc.Awaitable[_blob_pb2.GetBlobResponse]]:
-        """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. Errors:
-        BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
+        """Reads up to 1 MiB of a blob in a unary call, which can be part of a batch. If the response is
+        `truncated`, use DownloadBlob. Errors: BLOB_NOT_FOUND, MESSAGE_NOT_FOUND, BLOB_CORRUPT.
         """
 
     @_abc_1.abstractmethod
@@ -97,10 +107,15 @@ class BlobServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_blob_pb2.UploadBlobRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_blob_pb2.UploadBlobResponse, _abc.Awaitable[_blob_pb2.UploadBlobResponse]]:
-        """Stores bytes for a later AppendMessages or DeliverMessages call. It is intended for messages
-        above 1 MiB, and accepts up to 50 MiB. The blob is removed after 24 hours unless a message
-        references it. An interrupted upload can be resumed with the same request_id. Errors:
-        MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
+        """Stores up to 50 MiB for a later AppendMessages or DeliverMessages call. The blob is removed
+        after 24 hours unless a message references it.
+
+        The header needs only account_id and request_id, and a chunk only its data. The server then
+        collects the blob in memory, and a retry sends it again from the start. With size_bytes and
+        sha256, the chunks are stored as they arrive, and an interrupted upload must be resumed at an
+        offset. A node that does not forward the call (see common.proto) requires both fields.
+
+        Errors: MESSAGE_TOO_LARGE, CONTENT_MISMATCH, UPLOAD_OFFSET_MISMATCH, OVER_QUOTA.
         """
 
     @_abc_1.abstractmethod

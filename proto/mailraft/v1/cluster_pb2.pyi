@@ -1012,13 +1012,13 @@ class Limits(_message.Message):
     UPLOAD_WINDOW_MS_FIELD_NUMBER: _builtins.int
     WATCHED_ACCOUNTS_PER_STREAM_FIELD_NUMBER: _builtins.int
     request_bytes: _builtins.int
-    """The maximum size of a request or a response."""
+    """The maximum size of a response, and of a request apart from large raw content."""
     message_bytes: _builtins.int
-    """The maximum uncompressed size of a message in DeliverMessages and AppendMessages, currently 3
-    MiB.
-    """
+    """The maximum uncompressed size of a message that every call accepts in any encoding, 3 MiB."""
     upload_bytes: _builtins.int
-    """The maximum size of a message in UploadBlob, 50 MiB. 0 if the server does not support uploads."""
+    """The maximum size of a message in UploadBlob and, from 0.6.0, in Content.raw: 50 MiB. 0 if the
+    server does not support uploads.
+    """
     deliveries: _builtins.int
     """This field and the next four are limits per call."""
     recipients_per_delivery: _builtins.int

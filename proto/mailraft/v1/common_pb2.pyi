@@ -23,22 +23,25 @@ Conventions of the package:
   content fails with REQUEST_ID_REUSED, and an ID from before the window fails with
   REQUEST_ID_TOO_OLD. An account that is deleted and created again does not inherit the request
   IDs of its predecessor, except those of CreateAccount and DeleteAccount.
-* A unary call without a deadline receives a deadline of 10 seconds. Streams have no default
-  deadline.
+* A unary call without a deadline receives a deadline of 10 seconds, or of 300 seconds if it
+  stores more than 3 MiB. Streams have no default deadline.
 * Pagination: a `page_size` of 0 selects the default, which is 100 unless stated otherwise. A
   size above the maximum of 1,000 is reduced to the maximum. A `page_token` is opaque and valid
   only for the request that produced it (otherwise BAD_PAGE_TOKEN). It stays valid while messages
   are added and removed. Only an empty `next_page_token` ends a list; a short or empty page does
   not.
-* A request is at most 4 MiB. Responses stay below 4 MiB, and results that do not fit are
-  continued in a later call.
+* A request is at most 4 MiB, except that DeliverMessages and AppendMessages may have 64 MiB with
+  their raw content. Responses stay below 4 MiB, and results that do not fit are continued in a
+  later call.
+* Every router serves every account. From feature level 5, so does every node: it forwards the
+  calls for which it lacks the replica or the leadership.
 
 Metadata keys, which let a proxy route a call without parsing it:
 * `x-mailraft-account` is the account_id, percent-encoded outside printable ASCII. If present, it
   must equal field 1, or the call fails with BAD_FIELD.
 * `x-mailraft-epoch` is the decimal epoch of the cluster map that the sender used for routing. A
   node that has a newer map and does not hold the shard returns STALE_ROUTE with the current
-  epoch.
+  epoch. A node never forwards a call that has this key, and limits it to 4 MiB.
 
 Errors are defined in error.proto. Every call for an account can return the following reasons,
 which are not repeated at each RPC: ACCOUNT_NOT_FOUND, BAD_FIELD, NO_LEADER, NOT_LEADER,
@@ -76,7 +79,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
 
     The cluster's default is normally SESSION. A read without min_state and require_replica is then
     a default read: it is served at LEASE, so the caller reads its own writes without any token. It
-    waits for an election to end. If the shard has had no leader for 3 seconds, or the deadline is
+    waits for an election to end. If the shard has had no leader for 4 seconds, or the deadline is
     about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served. Nodes before 0.6.0
     always serve it from their own state.
     """
@@ -123,7 +126,7 @@ CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
 
 The cluster's default is normally SESSION. A read without min_state and require_replica is then
 a default read: it is served at LEASE, so the caller reads its own writes without any token. It
-waits for an election to end. If the shard has had no leader for 3 seconds, or the deadline is
+waits for an election to end. If the shard has had no leader for 4 seconds, or the deadline is
 about to expire, it falls back to LOCAL and reports LEVEL_MET_NO in Served. Nodes before 0.6.0
 always serve it from their own state.
 """

@@ -33,10 +33,13 @@ class Content(_message.Message):
     RAW_FIELD_NUMBER: _builtins.int
     ZSTD_FIELD_NUMBER: _builtins.int
     raw: _builtins.bytes
+    """DeliverMessages and AppendMessages accept up to 50 MiB. The limit is 3 MiB in a batch, and at
+    a node that does not forward the call (see common.proto).
+    """
     @_builtins.property
     def zstd(self) -> Global___Zstd:
         """The preferred encoding for requests, because the server verifies the frame and then stores it
-        without compressing it again.
+        without compressing it again. The uncompressed size is at most 3 MiB.
         """
 
     def __init__(
@@ -100,7 +103,8 @@ Global___Zstd: _TypeAlias = Zstd  # noqa: Y015
 class DeliverMessagesRequest(_message.Message):
     """Delivers messages to any accounts. Unlike in other requests, field 1 is not an account ID, and
     x-mailraft-account is not sent. The limits are 256 deliveries, 1,000 recipients per delivery, and
-    4,096 recipients and 4 MiB in total.
+    4,096 recipients and 64 MiB in total. Many deliveries in one call cost much less than separate
+    calls. A message above 3 MiB is stored once for each recipient, so allow for that in the deadline.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -296,7 +300,7 @@ class RecipientResult(_message.Message):
     reason: _error_pb2.ErrorReason.ValueType
     """The reason for the failure. UNSPECIFIED if the message was delivered."""
     message: _builtins.str
-    """A human-readable description of the failure, for logs."""
+    """A human-readable description of the failure and of its remedy."""
     message_id: _builtins.str
     """The fields from here to thread_id are set if the message was delivered. With ACCEPTED they are
     not known yet, and only `served` is set.
@@ -337,7 +341,9 @@ Global___RecipientResult: _TypeAlias = RecipientResult  # noqa: Y015
 
 @_typing.final
 class AppendMessagesRequest(_message.Message):
-    """Appends at most 256 messages of 4 MiB in total. Either all of them are appended or none."""
+    """Appends at most 256 messages of 4 MiB in total, or 64 messages of 64 MiB in total. Either all of
+    them are appended or none.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

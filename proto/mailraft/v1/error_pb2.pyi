@@ -10,6 +10,9 @@ google.rpc.RetryInfo and the trailer `grpc-retry-pushback-ms`. BAD_FIELD carries
 google.rpc.BadRequest. The messages in this file are additional details, each named after its
 reason.
 
+A caller need not decode the details: the trailer `x-mailraft-reason` has the same reason, and the
+status message describes the problem and its remedy.
+
 "Retry" means that the same request with the same request_id may succeed later. Retrying a
 mutation with the same request_id is safe after any error and after a timeout.
 """
@@ -45,7 +48,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_NOT_LEADER: _ErrorReason.ValueType  # 2
     """The call needs the shard's leader, and this replica is not the leader. Retry immediately on the
-    leader that the NotLeader detail names.
+    leader that the NotLeader detail names, or use a router.
     """
     ERROR_REASON_QUORUM_UNAVAILABLE: _ErrorReason.ValueType  # 3
     """Fewer replicas are reachable than the requested level needs. Nothing was written. Retry after
@@ -234,7 +237,7 @@ The shard currently has no leader, because an election is in progress. Retry aft
 """
 ERROR_REASON_NOT_LEADER: ErrorReason.ValueType  # 2
 """The call needs the shard's leader, and this replica is not the leader. Retry immediately on the
-leader that the NotLeader detail names.
+leader that the NotLeader detail names, or use a router.
 """
 ERROR_REASON_QUORUM_UNAVAILABLE: ErrorReason.ValueType  # 3
 """Fewer replicas are reachable than the requested level needs. Nothing was written. Retry after

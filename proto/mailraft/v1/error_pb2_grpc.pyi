@@ -10,6 +10,9 @@ google.rpc.RetryInfo and the trailer `grpc-retry-pushback-ms`. BAD_FIELD carries
 google.rpc.BadRequest. The messages in this file are additional details, each named after its
 reason.
 
+A caller need not decode the details: the trailer `x-mailraft-reason` has the same reason, and the
+status message describes the problem and its remedy.
+
 "Retry" means that the same request with the same request_id may succeed later. Retrying a
 mutation with the same request_id is safe after any error and after a timeout.
 """

@@ -159,7 +159,12 @@ async def test_streams_pass_through() -> None:
         assert [part async for part in stream] == parts
 
         async def upload() -> AsyncIterator[blob_pb2.UploadBlobRequest]:
-            header = blob_pb2.UploadHeader(account_id=account, request_id=b"1" * 16)
+            header = blob_pb2.UploadHeader(
+                account_id=account,
+                request_id=b"1" * 16,
+                size_bytes=2 * 1024 * 1024,
+                sha256=bytes(32),
+            )
             yield blob_pb2.UploadBlobRequest(header=header)
             for _ in range(8):
                 data = bytes(256 * 1024)

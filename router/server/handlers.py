@@ -1,0 +1,189 @@
+"""The gRPC handlers that pass the calls of the API to a dispatcher."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Any, TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from mailraft.router.aio.dispatch import Dispatcher
+from mailraft.router.aio.uploads import upload
+from mailraft.router.aio.watch import Watches
+from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_account_id
+from mailraft.router.server import buffered_uploads, large_messages
+from mailraft.v1 import blob_pb2, change_pb2, delivery_pb2
+from mailraft.wire import errors, metadata
+from mailraft.wire.deadlines import MARGIN_S, compute_time_budget
+from mailraft.wire.server import access
+from mailraft.wire.server.incoming import RequestStream, drain
+
+Response = TypeVar("Response")
+Context = Any  # This stands for grpc.aio.ServicerContext, which is generic only in its stubs.
+
+
+def make_handlers(
+    dispatcher: Dispatcher, stopping: asyncio.Event
+) -> tuple[grpc.GenericRpcHandler[Any, Any], ...]:
+    """Return the gRPC handlers that forward every method in the method table to the dispatcher."""
+    by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
+    for method in METHODS.values():
+        by_service.setdefault(method.service, {})[method.name] = make_handler(
+            dispatcher, method, stopping
+        )
+    return tuple(
+        grpc.method_handlers_generic_handler(service, table)
+        for service, table in by_service.items()
+    )
+
+
+def make_handler(
+    dispatcher: Dispatcher, method: ApiMethod, stopping: asyncio.Event
+) -> grpc.RpcMethodHandler[Any, Any]:
+    make: Callable[..., grpc.RpcMethodHandler[Any, Any]]
+    behavior: Callable[..., Any]
+    if method.route is Route.UPLOAD:
+        make, behavior = grpc.stream_unary_rpc_method_handler, _make_upload_handler(dispatcher)
+    elif method.route is Route.WATCH:
+        make, behavior = (
+            grpc.stream_stream_rpc_method_handler,
+            _make_watch_handler(dispatcher, stopping),
+        )
+    elif method.server_streaming:
+        make, behavior = (
+            grpc.unary_stream_rpc_method_handler,
+            _make_stream_handler(dispatcher, method, stopping),
+        )
+    else:
+        make, behavior = (
+            grpc.unary_unary_rpc_method_handler,
+            _make_unary_handler(dispatcher, method),
+        )
+    return make(
+        behavior,
+        request_deserializer=method.request.FromString,
+        response_serializer=method.response.SerializeToString,
+    )
+
+
+def _make_unary_handler(dispatcher: Dispatcher, method: ApiMethod) -> Callable[..., Any]:
+    async def call(request: Message, context: Context) -> Message:
+        try:
+            check_account(context, request)
+            if large_messages.is_large(request):
+                return await _store_large(dispatcher, request, _compute_store_deadline_s(context))
+            return await dispatcher.unary(method, request, compute_deadline_s(context))
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+
+    return call
+
+
+async def _store_large(dispatcher: Dispatcher, request: Any, end_s: float) -> Message:
+    if isinstance(request, delivery_pb2.DeliverMessagesRequest):
+        return await large_messages.deliver(dispatcher, request, end_s)
+    return await large_messages.append(dispatcher, request, end_s)
+
+
+def _make_stream_handler(
+    dispatcher: Dispatcher, method: ApiMethod, stopping: asyncio.Event
+) -> Callable[..., Any]:
+    async def call(request: Message, context: Context) -> AsyncIterator[Message]:
+        try:
+            check_account(context, request)
+            responses: AsyncIterator[Message] = dispatcher.stream(
+                method, request, _compute_stream_deadline_s(context)
+            )
+            if method.name.startswith("Watch"):
+                responses = _forward_until_stopped(stopping, responses)
+            async for response in responses:
+                yield response
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+
+    return call
+
+
+def _make_upload_handler(dispatcher: Dispatcher) -> Callable[..., Any]:
+    async def call(requests: RequestStream, context: Context) -> blob_pb2.UploadBlobResponse:
+        try:
+            header = await anext(requests, None)
+            if header is None or header.WhichOneof("part") != "header":
+                raise errors.BadFieldError(
+                    fields={"header": "the first message of an upload must be the header"}
+                )
+            check_account(context, header.header)
+            access.check_account(header.header.account_id)
+            if not (header.header.size_bytes and header.header.sha256):
+                blob = await buffered_uploads.receive_blob(header.header, requests)
+                end_s = _compute_store_deadline_s(context)
+                return await buffered_uploads.store_blob(dispatcher, header.header, blob, end_s)
+            return await upload(dispatcher, header, requests, _compute_stream_deadline_s(context))
+        except errors.MailraftError as error:
+            await drain(requests)
+            await errors.abort(context, error)
+
+    return call
+
+
+def _make_watch_handler(dispatcher: Dispatcher, stopping: asyncio.Event) -> Callable[..., Any]:
+    watches = Watches(dispatcher)
+
+    async def call(
+        requests: AsyncIterator[change_pb2.WatchRequest], context: Context
+    ) -> AsyncIterator[change_pb2.WatchResponse]:
+        try:
+            async for response in _forward_until_stopped(stopping, watches.watch(requests)):
+                yield response
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+
+    return call
+
+
+async def _forward_until_stopped(
+    stopping: asyncio.Event, responses: AsyncIterator[Response]
+) -> AsyncIterator[Response]:
+    """Yield the responses of a stream, and raise ShuttingDownError when the router stops."""
+    stop = asyncio.ensure_future(stopping.wait())
+    next_response = asyncio.ensure_future(anext(responses, None))
+    try:
+        while True:
+            await asyncio.wait({stop, next_response}, return_when=asyncio.FIRST_COMPLETED)
+            if not next_response.done():
+                raise errors.ShuttingDownError("the router is shutting down")
+            response = next_response.result()
+            if response is None:
+                return
+            yield response
+            next_response = asyncio.ensure_future(anext(responses, None))
+    finally:
+        stop.cancel()
+        next_response.cancel()
+
+
+def check_account(context: Context, request: Message) -> None:
+    """Reject a request whose account_id differs from the account named in the call's metadata."""
+    metadata.check_account(context.invocation_metadata(), get_account_id(request), "account_id")
+
+
+def compute_deadline_s(context: Context) -> float:
+    """Return the deadline of a call on the event loop's clock, using the default if it has none."""
+    return asyncio.get_running_loop().time() + compute_time_budget(context.time_remaining())
+
+
+def _compute_store_deadline_s(context: Context) -> float:
+    """Return the deadline of a call with large messages, which may exceed the usual maximum."""
+    remaining_s, budget_s = context.time_remaining(), buffered_uploads.STORE_MAX_S
+    if remaining_s is not None:
+        budget_s = min(budget_s, remaining_s - MARGIN_S)
+    return asyncio.get_running_loop().time() + budget_s
+
+
+def _compute_stream_deadline_s(context: Context) -> float | None:
+    remaining_s = context.time_remaining()
+    if remaining_s is None:
+        return None
+    return asyncio.get_running_loop().time() + float(remaining_s)

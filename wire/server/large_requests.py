@@ -1,0 +1,106 @@
+"""Receives the requests that may exceed the usual size limit because they carry large messages.
+
+gRPC reveals the size of a request only after all of it has arrived. Memory is therefore bounded by
+counts: a caller receives a few such requests at a time, and a large one keeps its place until the
+server can work on it. Further requests wait at the sender, under HTTP/2 flow control.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any, Final
+
+from mailraft.v1 import delivery_pb2 as pb
+from mailraft.wire import errors, limits
+from mailraft.wire.server.incoming import REQUEST_MAX_BYTES, receive_request
+from mailraft.wire.server.rate_limits import OpenCall
+
+# For each method, these field numbers lead from the request to the raw bytes of its messages.
+CONTENT_PATHS: Final = {
+    "/mailraft.v1.MessageService/DeliverMessages": (
+        pb.DeliverMessagesRequest.DELIVERIES_FIELD_NUMBER,
+        pb.Delivery.CONTENT_FIELD_NUMBER,
+        pb.Content.RAW_FIELD_NUMBER,
+    ),
+    "/mailraft.v1.MessageService/AppendMessages": (
+        pb.AppendMessagesRequest.MESSAGES_FIELD_NUMBER,
+        pb.AppendItem.CONTENT_FIELD_NUMBER,
+        pb.Content.RAW_FIELD_NUMBER,
+    ),
+}
+WAIT_MAX_S = 120.0  # This limits the time from the start of a call until the server works on it.
+FIELDS_MAX = 60_000  # A valid request has fewer fields along these paths.
+
+_VARINT, _LENGTH_DELIMITED = 0, 2
+_FIXED_BYTES: Final = {1: 8, 5: 4}  # The key is the wire type.
+
+
+async def receive_mail_request(context: Any, open_call: OpenCall, path: tuple[int, ...]) -> bytes:
+    """Read the serialized request of a method in CONTENT_PATHS, and reserve its memory.
+
+    Raises OverloadedError after WAIT_MAX_S, and the errors of `receive_request`.
+    """
+    try:
+        async with asyncio.timeout(WAIT_MAX_S), open_call.receiving_mail:
+            raw = await receive_request(context, None, None)
+            if len(raw) <= REQUEST_MAX_BYTES:
+                open_call.hold(len(raw))
+            else:
+                check_mostly_content(raw, path)
+                await open_call.hold_large()
+            return raw
+    except TimeoutError:
+        raise errors.OverloadedError(
+            "the server is busy with other large messages; send fewer at a time"
+        ) from None
+
+
+def check_mostly_content(raw: bytes, path: tuple[int, ...]) -> None:
+    """Raise LimitReachedError unless a request is within the usual limit apart from its messages.
+
+    The request is not parsed, because millions of empty elements would then occupy gigabytes.
+    """
+    other_bytes = len(raw)
+    try:
+        for count, size_bytes in enumerate(_measure_fields(memoryview(raw), path)):
+            other_bytes -= size_bytes
+            if other_bytes <= REQUEST_MAX_BYTES:
+                return
+            if count == FIELDS_MAX:
+                break
+    except (LookupError, ValueError):
+        raise errors.BadFieldError("cannot parse the request") from None
+    raise errors.LimitReachedError(
+        f"apart from content.raw, a request may have {limits.RPC_MAX_BYTES} bytes; send large "
+        "messages as content.raw, or split the request",
+        metadata={"limit": "message_bytes", "max": str(REQUEST_MAX_BYTES)},
+    )
+
+
+def _measure_fields(data: memoryview, path: tuple[int, ...]) -> Iterator[int]:
+    """Yield the size of each field at the end of `path`, and 0 for each field on the way."""
+    offset = 0
+    while offset < len(data):
+        yield 0
+        tag, offset = _read_varint(data, offset)
+        if tag & 7 == _VARINT:
+            _, offset = _read_varint(data, offset)
+        elif tag & 7 == _LENGTH_DELIMITED:
+            size_bytes, start = _read_varint(data, offset)
+            offset = start + size_bytes
+            if tag >> 3 == path[0]:
+                value = data[start:offset]
+                yield from _measure_fields(value, path[1:]) if path[1:] else (len(value),)
+        else:
+            offset += _FIXED_BYTES[tag & 7]
+
+
+def _read_varint(data: memoryview, offset: int) -> tuple[int, int]:
+    """Return the varint at an offset, and the offset after it."""
+    number = 0
+    for index, byte in enumerate(data[offset : offset + 10]):
+        number |= (byte & 0x7F) << 7 * index
+        if byte < 0x80:
+            return number, offset + index + 1
+    raise ValueError("a varint is truncated or exceeds 64 bits")
