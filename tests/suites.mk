@@ -11,6 +11,7 @@ SEARCHES ?= 5000
 SCRIPTS ?= 2000
 MAILS ?= 5000
 ACCOUNTS ?= 2000
+PAIRS ?= 10000
 
 IN_PROCESS_TESTS := tests/unit tests/contract tests/sim tests/golden
 LONG_CLUSTER_TESTS := $(foreach subject,\
@@ -21,6 +22,7 @@ CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/clus
 SMOKE_TESTS := \
 	tests/system/faults/test_kills.py::test_kill_each_node_in_turn \
 	tests/system/quorum/test_levels.py::test_levels_with_one_node_down \
+	tests/system/quorum/test_default_reads.py::test_no_read_is_stale_during_a_failover \
 	tests/system/witness/test_witness_failures.py::test_lagging_node_takes_over \
 	tests/system/cluster/test_backup.py \
 	tests/system/backup/test_bucket.py::test_a_destroyed_cluster_is_restored_from_the_bucket \
@@ -187,6 +189,11 @@ disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, 
 .PHONY: readers
 readers: $(VENV) ## check random API calls against a model while processes are killed (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.readers.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: read-your-writes
+read-your-writes: $(VENV) ## write and read with plain stubs over two routers while nodes are killed (PAIRS, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.read_your_writes.run --pairs $(PAIRS) \
+		$(if $(SEED),--seed $(SEED))
 
 .PHONY: account-model
 account-model: $(VENV) ## check renames and restores against a model, with deliveries and kills (MINUTES, SEED)
