@@ -1,12 +1,16 @@
 """Fixtures and hooks that apply to all tests."""
 
+import functools
 import gc
 import os
 import signal
+from collections.abc import Iterator
 
 import pytest
+import typer
 
 import native_comparison
+import quick_start
 from mailraft.node.services import reparse
 
 
@@ -18,6 +22,21 @@ def postpone_reparsing() -> None:
     again. Tests that compare log positions would otherwise depend on how long they take.
     """
     reparse.PAUSE_S = 3_600.0
+
+
+@pytest.fixture(autouse=True, scope="session")
+def start_nodes_quickly() -> Iterator[None]:
+    """Shorten the start of the nodes in this process."""
+    with quick_start.start_nodes_quickly():
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def build_the_command_tree_once() -> Iterator[None]:
+    """Keep CliRunner from building the tree for each call, which outlasts most commands."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("typer.testing._get_command", functools.cache(typer.main.get_command))
+        yield
 
 
 @pytest.fixture(autouse=True)
