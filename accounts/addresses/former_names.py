@@ -7,9 +7,11 @@ colleague. Only this record lets a login back end or a token open the account un
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Final
 
-from mailraft.client import AsyncClient, Consistency, PutDocument, errors
+from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument, errors
 
 PREFIX: Final = "former-names/"
 
@@ -33,6 +35,23 @@ async def is_former_name(client: AsyncClient, account_id: str, name: str, delete
         account_id, [_locate(name)], consistency=Consistency.LEASE
     )
     return any(not deleted_ms or each.content == b"%d" % deleted_ms for each in documents.values())
+
+
+async def remove_outdated(
+    client: AsyncClient, account_ids: Iterable[str], deleted_ms: Mapping[str, int]
+) -> None:
+    """Remove from restored accounts the former names that another account has had since.
+
+    `deleted_ms` has the time at which each name was last deleted in the cluster that was backed up.
+    """
+    latest_ms = {_locate(name): time_ms for name, time_ms in deleted_ms.items()}
+    for account_id in account_ids:
+        with suppress(errors.AccountNotFoundError):
+            async for each in client.list_documents(
+                account_id, PREFIX, with_content=True, consistency=Consistency.LINEARIZABLE
+            ):
+                if not each.content.isdigit() or int(each.content) < latest_ms.get(each.name, 0):
+                    await client.write_documents(account_id, [DeleteDocument(each.name)])
 
 
 def _locate(name: str) -> str:

@@ -115,6 +115,11 @@ class AliasReferences:
         """Read all aliases and accounts. Raises MailraftError."""
         return cls(client, await list_entries(client), domains)
 
+    def assume(self, entries: Iterable[DirectoryEntry]) -> None:
+        """Make later lookups use these entries instead of the stored ones."""
+        for entry in entries:
+            self._directory.assume(entry)
+
     async def find(self, name: str) -> list[AliasReference]:
         """Return the targets that deliver to the account or alias of this name."""
         references = []

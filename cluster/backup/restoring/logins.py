@@ -1,4 +1,4 @@
-"""Restores logins and aliases. Existing passwords and aliases are newer, and are kept."""
+"""Restores logins. Existing passwords are newer, and are kept."""
 
 from __future__ import annotations
 
@@ -37,13 +37,3 @@ async def restore_logins(
             if name not in existing:
                 await client.set_password(account_id, record.hash, name=name)
     return []
-
-
-async def restore_aliases(client: AsyncClient, shard: RestoredShard) -> None:
-    """Restore all aliases of a shard, except those whose name is already in use."""
-    for _, name, record in logins.scan_aliases(shard.view, b""):
-        try:
-            await client.get_alias(name)
-        except errors.AliasNotFoundError:
-            with suppress(errors.AccountExistsError):
-                await client.set_alias(name, record.targets)

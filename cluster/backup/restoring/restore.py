@@ -35,7 +35,8 @@ from mailraft.cluster.backup.restoring.account_writer import (
 )
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
-from mailraft.cluster.backup.restoring.logins import restore_aliases, restore_logins
+from mailraft.cluster.backup.restoring.logins import restore_logins
+from mailraft.cluster.backup.restoring.names import SavedNames
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.cluster.errors import ClusterError, ExitCode
@@ -203,7 +204,7 @@ async def restore_cluster(
         await target.nodes.check_restore_support()
     if cold_pack_bytes:
         target = replace(target, cold=ColdMessageMover(PackClient(target.nodes), cold_pack_bytes))
-    totals = ClusterRestoreResult()
+    totals, names = ClusterRestoreResult(), SavedNames()
     policy = CopyPolicy(operation=Operation.RESTORE, keep=True, stay_deleted=True, requeue=requeue)
     newest = await call_store(store, _find_newest_backup, store, cluster_id)
     for group in [shard.group for shard in newest.shards]:
@@ -223,8 +224,11 @@ async def restore_cluster(
             if target.cold is not None:
                 await target.cold.flush()
                 totals.cold = target.cold.moved
+            names.add_shard(shard)
             totals.shards += 1
             totals.clock_ms = max(totals.clock_ms, shard.clock_ms)
+    if not dry_run:
+        totals.notes += await names.restore(target.client)
     return totals
 
 
@@ -290,8 +294,6 @@ async def _restore_shard(
     await run_concurrently(
         (partial(restore_one, each) for each in iter_account_ids(shard)), CONCURRENT
     )
-    if not dry_run:
-        await restore_aliases(target.client, shard)
 
 
 async def _restore_one(

@@ -1,0 +1,107 @@
+"""Tests that a cluster restore revives no reference to an account that was deleted."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from imap_gateway import run_single_node
+from mailraft.accounts.addresses.directory import forwarding_targets, with_forwarding
+from mailraft.accounts.addresses.former_names import is_former_name
+from mailraft.accounts.renaming.account import rename_account
+from mailraft.client import AsyncClient
+from mailraft.cluster.backup.create import create
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.restoring.restore import RestoreTarget, restore_cluster
+from mailraft.wire.credentials import Insecure
+from three_nodes import ThreeNodes
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def old(tmp_path: Path) -> AsyncIterator[AsyncClient]:
+    """Yield a client of the cluster that is backed up, which has several shards."""
+    nodes = ThreeNodes(tmp_path / "old", shards=3)
+    try:
+        for number in (1, 2, 3):
+            await nodes.start(number)
+        async with nodes.client() as client:
+            yield client
+    finally:
+        for number in list(nodes.running):
+            await nodes.stop(number)
+
+
+@pytest.fixture
+async def new(tmp_path: Path) -> AsyncIterator[AsyncClient]:
+    """Yield a client of an empty cluster."""
+    async with (
+        run_single_node(tmp_path / "new") as address,
+        AsyncClient(address, insecure=True) as client,
+    ):
+        yield client
+
+
+async def back_up_and_restore(old: AsyncClient, new: AsyncClient, directory: Path) -> list[str]:
+    """Restore one cluster into the other, and return the notes."""
+    store = DirectoryStore(directory / "store", create=True)
+    async with (
+        BackupNodeClient(await old.cluster_map(), Insecure()) as source,
+        BackupNodeClient(await new.cluster_map(), Insecure()) as nodes,
+    ):
+        await create(source, store)
+        result = await restore_cluster(store, source.map.cluster_id, RestoreTarget(new, nodes))
+    return result.notes
+
+
+async def forward(client: AsyncClient, name: str, *targets: str) -> None:
+    """Set the forwarding addresses of an account."""
+    attributes = with_forwarding(await client.get_account(name), targets)
+    await client.update_account(name, attributes=attributes)
+
+
+async def test_ignored_targets_are_not_revived(
+    old: AsyncClient, new: AsyncClient, tmp_path: Path
+) -> None:
+    """The second owner of a name gets no mail through the aliases of the first one."""
+    for name in ("anna", "carl"):
+        await old.create_account(name)
+    await old.set_alias("board", ["anna", "Carl+board"])
+    await old.set_alias("private", ["carl"])
+    await old.set_alias("partner", ["carl@example.net"])
+    await forward(old, "anna", "carl", "anna@example.net")
+    await old.delete_account("carl")
+    await old.create_account("carl")
+    await asyncio.sleep(0.002)  # The next alias needs a later timestamp than the deletion.
+    await old.set_alias("interns", ["carl"])
+
+    notes = await back_up_and_restore(old, new, tmp_path)
+    aliases = {each.name: list(each.targets) async for each in new.list_aliases()}
+    assert aliases == {"board": ["anna"], "interns": ["carl"], "partner": ["carl@example.net"]}
+    assert forwarding_targets(await new.get_account("anna")) == ("anna@example.net",)
+    assert sorted(each.split(":")[0] for each in notes) == ["anna", "board", "partner", "private"]
+
+    await forward(new, "anna", "carl")
+    await back_up_and_restore(old, new, tmp_path)
+    assert forwarding_targets(await new.get_account("anna")) == ("carl",)
+
+
+async def test_a_reused_name_does_not_become_a_former_name_again(
+    old: AsyncClient, new: AsyncClient, tmp_path: Path
+) -> None:
+    """The second owner of a name cannot open the renamed account of the first one."""
+    await old.create_account("carl")
+    await rename_account(old, "carl", "carl.m", keep_old_address=False)
+    await rename_account(old, "carl.m", "miller")
+    await old.create_account("carl")
+    await old.delete_account("carl")
+    await old.set_alias("carl", ["miller"])
+
+    await back_up_and_restore(old, new, tmp_path)
+    assert await is_former_name(new, "miller", "carl.m", 0)
+    assert not await is_former_name(new, "miller", "carl", 0)
