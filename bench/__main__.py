@@ -27,6 +27,7 @@ BENCHES = {
     "placement": ("placement", "simulate placement on 1,000 nodes (no cluster)"),
     "pop3": ("pop3", "memory and event loop time of POP3 for 100,000 messages"),
     "profile": ("profile", "CPU time and disk writes by component (needs perf)"),
+    "query": ("query", "a page of threads in mailboxes of up to a million messages"),
     "rehearse": ("rehearsal.day", "a day of cluster operations under load; fails on any violation"),
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
     "search": ("search.run", "the search index: a million messages, size, cost to deliveries"),

@@ -18,6 +18,7 @@ from mailraft.client.options import (
     MessageOrder,
     MessageView,
     ObjectType,
+    QueryArgs,
     ReadArgs,
     ReadLevel,
     SearchArgs,
@@ -34,6 +35,7 @@ from mailraft.v1 import (
     mailbox_pb2,
     message_pb2,
     message_service_pb2,
+    query_pb2,
     search_pb2,
 )
 from mailraft.wire import bodies, limits, tokens
@@ -122,6 +124,7 @@ _RequestWithMailbox = (
     mailbox_pb2.GetMailboxRequest
     | message_service_pb2.ListMessagesRequest
     | message_service_pb2.ListUidsRequest
+    | query_pb2.MessageQuery
 )
 
 
@@ -306,10 +309,23 @@ def build_search_request(
         mailbox_id=mailbox_id,
         filter=only,
         sort=args.get("sort", ()),
+        collapse_threads=args.get("collapse_threads", False),
         page_size=args.get("page_size", 0),
         page_token=page_token,
         view=message_pb2.MessageView.ValueType(args.get("view", MessageView.BASIC)),
     )
+
+
+def build_query(mailbox: Mailbox | None, args: QueryArgs) -> query_pb2.MessageQuery:
+    """Return the query for one mailbox, or with None, for all mailboxes."""
+    query = query_pb2.MessageQuery(
+        filter=args.get("only"),
+        sort=args.get("sort", ()),
+        collapse_threads=args.get("collapse_threads", False),
+    )
+    if mailbox is not None:
+        set_mailbox(query, mailbox)
+    return query
 
 
 def add_uids(

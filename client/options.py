@@ -179,10 +179,25 @@ class SearchArgs(ReadArgs, total=False):
 
     sort: Sequence[search_pb2.SortKey]
     """Up to four sort keys. By default, results are sorted by received time, newest first."""
+    collapse_threads: bool
+    """Return only the first match of each thread."""
     page_size: int
     """The maximum number of messages per page, up to 1,000. The default is 100."""
     view: MessageView
     """The message fields to return. The default is BASIC."""
+
+
+class QueryArgs(ReadArgs, total=False):
+    """The keyword options of query_messages and list_query_changes."""
+
+    only: search_pb2.MessageFilter
+    """List only the messages that match this filter."""
+    sort: Sequence[search_pb2.SortKey]
+    """Up to four sort keys. By default, the list is sorted by received time, newest first."""
+    collapse_threads: bool
+    """List threads: each row has the first match of a thread, and a summary of that thread."""
+    view: MessageView
+    """The message fields to return. The default is FULL."""
 
 
 class WriteLevel(TypedDict, total=False):

@@ -78,6 +78,9 @@ from mailraft.node.peers.service import PeerService
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.peers.snapshot_sender import SnapshotSender
 from mailraft.node.peers.streams import PeerStreams
+from mailraft.node.query_index.cache import QUERY_CACHE_BYTES_DEFAULT, QueryCache
+from mailraft.node.query_index.saver import TABLES_DIRECTORY, TableSaver
+from mailraft.node.query_index.table_files import TableFiles
 from mailraft.node.recovery.removal import RemovalPolicy
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.recovery.witness_log import connect_to_witnesses
@@ -153,6 +156,7 @@ class NodeOptions:
     peer_address: str | None = None  # With None, peers send their Raft messages over gRPC.
     auto_rebalance: bool = False
     cold: ColdOptions = ColdOptions()  # noqa: RUF009  # immutable
+    query_cache_bytes: int = QUERY_CACHE_BYTES_DEFAULT
 
 
 class NodeServer:
@@ -261,6 +265,16 @@ class NodeServer:
         self._space.on_update = index.on_disk_space
         return index
 
+    def _open_query_index(self) -> QueryCache:
+        options = self._options
+        files = TableFiles(options.data_dir / TABLES_DIRECTORY)
+        self.query_cache = cache = QueryCache(
+            options.query_cache_bytes, files, self._store.generation
+        )
+        self.table_saver = TableSaver(cache, files, self.replicas, lambda: self._space.full)
+        options.registry.register(cache)
+        return cache
+
     def _new_cold_tasks(self, metrics: NodeMetrics) -> ColdTasks:
         return ColdTasks(
             self.cluster,
@@ -322,6 +336,7 @@ class NodeServer:
             wrap=wrap,
             index=self.search_index,
             pages=page_cache,
+            query_cache=self._open_query_index(),
         )
         cold = self._add_cold_storage_service(server)
         peers = self._add_node_services(server, cold)
@@ -364,6 +379,7 @@ class NodeServer:
         self._start_task(self._scrub.run(self.timer), "scrub")
         self._start_task(self._repairs.run(sleep), "repairs")
         self._start_task(self.search_index.run(), "search index")
+        self._start_task(self.table_saver.run(), "query index")
         self._start_task(cold.monitor.run(sleep), "cold storage monitor")
         housekeeper = Housekeeper(
             self._replicas_to_maintain, now_s=self.now_s, stamp_ms=self.stamp_ms, settle=self.settle

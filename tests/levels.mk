@@ -8,7 +8,7 @@ COMMIT_SUITES := lint test slow-units smoke interop logins
 NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum backup cold-storage \
 	runbooks alerts doctor setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions \
 	sim disasters account-model readers sieve-faults imap-model imap-dovecot sieve-dovecot \
-	read-your-writes search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants
+	read-your-writes query-model search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants
 
 # These need containers, a large server, or the source code of another project.
 RELEASE_SUITES := hosts ceph object-lock imaptest sieve-suite sieve-distributions
@@ -22,6 +22,7 @@ SLICES := \
 	disasters,SEEDS=12,BUCKET=1 \
 	fuzz,INPUTS=3000 \
 	fuzz-native,INPUTS=2000 \
+	query-model,MINUTES=0,SEED=2 \
 	imap-model,MINUTES=0,SEED=1 \
 	account-model,MINUTES=0,SEED=1,COMMANDS=6
 

@@ -200,6 +200,10 @@ account-model: $(VENV) ## check renames and restores against a model, with deliv
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.account_model.run --minutes $(MINUTES) \
 		$(if $(SEED),--seed $(SEED)) $(if $(COMMANDS),--commands $(COMMANDS))
 
+.PHONY: query-model
+query-model: $(VENV) ## check queries, list changes and thread counts against a model (MINUTES, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.query_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
 .PHONY: domain-rename
 domain-rename: $(VENV) ## rename a domain behind Postfix under steady delivery, with kills (root; ACCOUNTS, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.renaming.run --accounts $(ACCOUNTS) $(if $(SEED),--seed $(SEED))

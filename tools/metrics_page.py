@@ -14,6 +14,7 @@ from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
+from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.repair.repairs import RepairCounters
 from mailraft.node.repair.scrub import ScrubState
 from mailraft.node.services.reading.pages import PageCache
@@ -65,6 +66,7 @@ def build_registries() -> list[CollectorRegistry]:
     )
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
     node.register(PageCache())
+    node.register(QueryCache())
     node.register(
         ColdStateCollector(ColdState(cast("Any", SimpleNamespace(problem="")), list, str, bool))
     )

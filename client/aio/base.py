@@ -101,7 +101,9 @@ class ClientBase:
             return str(mailbox)
         if role == common_pb2.MAILBOX_ROLE_INBOX:
             return calls.INBOX_ID
-        request = mailbox_pb2.GetMailboxRequest(account_id=account_id, mailbox_role=role)
+        request = mailbox_pb2.GetMailboxRequest(
+            account_id=account_id, mailbox_role=role, thread_counts=False
+        )
         response = await self._read(request, {"deadline_s": self._get_deadline_s(args)})
         return str(response.mailbox.id)
 

@@ -1,4 +1,4 @@
-"""The methods of AsyncClient that search for messages."""
+"""The methods of AsyncClient that search for messages and query sorted lists of them."""
 
 from __future__ import annotations
 
@@ -8,14 +8,69 @@ from typing import Unpack
 from mailraft.client import calls
 from mailraft.client.aio.base import ClientBase
 from mailraft.client.calls import Mailbox
-from mailraft.client.options import ReadArgs, SearchArgs
+from mailraft.client.options import MessageView, QueryArgs, ReadArgs, SearchArgs
 from mailraft.client.results import Page
-from mailraft.v1 import message_pb2, search_pb2
+from mailraft.v1 import message_pb2, query_pb2, search_pb2
 from mailraft.wire import limits
 
 
 class SearchCalls(ClientBase):
     """The part of the client API that searches the messages of an account."""
+
+    async def query_messages(
+        self,
+        account_id: str,
+        mailbox: Mailbox | None = calls.INBOX,
+        *,
+        position: int = 0,
+        anchor: str = "",
+        anchor_offset: int = 0,
+        limit: int = 50,
+        **args: Unpack[QueryArgs],
+    ) -> query_pb2.QueryMessagesResponse:
+        """Return a page of the messages or threads of a mailbox, or with None, of all mailboxes.
+
+        The result has the `rows`, their `position`, the `total` of the list and its `state`. The
+        page starts at `position`, which counts from the end if it is negative, or `anchor_offset`
+        rows after the message or thread whose id is `anchor`. Raises MailboxNotFoundError, or
+        MessageNotFoundError if the anchor is not in the list.
+        """
+        request = query_pb2.QueryMessagesRequest(
+            account_id=account_id,
+            query=calls.build_query(mailbox, args),
+            position=position,
+            anchor=anchor,
+            anchor_offset=anchor_offset,
+            limit=limit,
+            view=message_pb2.MessageView.ValueType(args.get("view", MessageView.FULL)),
+        )
+        response: query_pb2.QueryMessagesResponse = await self._read(request, args)
+        return response
+
+    async def list_query_changes(
+        self,
+        account_id: str,
+        mailbox: Mailbox | None = calls.INBOX,
+        *,
+        since_state: str,
+        max_changes: int = 0,
+        **args: Unpack[QueryArgs],
+    ) -> query_pb2.ListQueryChangesResponse:
+        """Return the changes to a list that query_messages returned with the same options.
+
+        Remove the rows with `removed_ids`, and then insert each row of `added` at its position.
+        After StateTooOldError, or LimitReachedError for more than `max_changes` (at most 2,000),
+        query the list again.
+        """
+        request = query_pb2.ListQueryChangesRequest(
+            account_id=account_id,
+            query=calls.build_query(mailbox, args),
+            since_state=since_state,
+            max_changes=max_changes,
+            view=message_pb2.MessageView.ValueType(args.get("view", MessageView.FULL)),
+        )
+        response: query_pb2.ListQueryChangesResponse = await self._read(request, args)
+        return response
 
     async def search_messages(
         self,

@@ -48,10 +48,18 @@ class MailboxCalls(ClientBase):
         return calls.require_level_met(response.served, response.mailbox)
 
     def get_mailbox(
-        self, account_id: str, mailbox: Mailbox, **args: Unpack[ReadArgs]
+        self,
+        account_id: str,
+        mailbox: Mailbox,
+        *,
+        thread_counts: bool = False,
+        **args: Unpack[ReadArgs],
     ) -> mailbox_pb2.Mailbox:
-        """Return a mailbox with its message counts. Raises MailboxNotFoundError."""
-        request = mailbox_pb2.GetMailboxRequest(account_id=account_id)
+        """Return a mailbox with its message counts, and on request its `thread_counts`.
+
+        Raises MailboxNotFoundError.
+        """
+        request = mailbox_pb2.GetMailboxRequest(account_id=account_id, thread_counts=thread_counts)
         calls.set_mailbox(request, mailbox)
         response: mailbox_pb2.GetMailboxResponse = self._read(request, args)
         return response.mailbox
@@ -64,17 +72,25 @@ class MailboxCalls(ClientBase):
         This takes one call, regardless of the number of mailboxes. Raises MailboxNotFoundError.
         """
         path = mailbox_pb2.MailboxPath(names=calls.require_list(names, "names"))
-        request = mailbox_pb2.GetMailboxRequest(account_id=account_id, mailbox_path=path)
+        request = mailbox_pb2.GetMailboxRequest(
+            account_id=account_id, mailbox_path=path, thread_counts=False
+        )
         response: mailbox_pb2.GetMailboxResponse = self._read(request, args)
         return response.mailbox
 
     def list_mailboxes(
-        self, account_id: str, *, descendants_of: str = "", **args: Unpack[ReadArgs]
+        self,
+        account_id: str,
+        *,
+        descendants_of: str = "",
+        thread_counts: bool = False,
+        **args: Unpack[ReadArgs],
     ) -> list[mailbox_pb2.Mailbox]:
         """Return all mailboxes of an account with their message counts, ordered by id.
 
         With the id of a mailbox in `descendants_of`, return only the mailboxes below it. A node
-        before 0.6.0 returns all mailboxes even then.
+        before 0.6.0 returns all mailboxes even then. `thread_counts` sets total_threads and
+        unread_threads, which are otherwise 0.
         """
         mailboxes: list[mailbox_pb2.Mailbox] = []
         page_token = ""
@@ -82,6 +98,7 @@ class MailboxCalls(ClientBase):
             request = mailbox_pb2.ListMailboxesRequest(
                 account_id=account_id,
                 descendants_of=descendants_of,
+                thread_counts=thread_counts,
                 page_size=calls.MAILBOXES_PAGE,
                 page_token=page_token,
             )

@@ -221,6 +221,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
         ),
         reserve=DiskReserve(settings.disk_reserve_bytes, settings.disk_reserve_ratio),
         page_cache_bytes=settings.page_cache_bytes,
+        query_cache_bytes=settings.query_cache_bytes,
         slow_call_ms=settings.slow_call_ms,
         account_key=account_key,
         audit_file=settings.audit_file or settings.data_dir / "audit.jsonl",

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass, field
+from typing import Protocol
 
 import xxhash
 
@@ -21,6 +22,14 @@ from mailraft.node.engine import keys
 
 def new_epoch() -> int:
     return secrets.randbits(64)
+
+
+class HistoryMark(Protocol):
+    """The last change of an account that derived data reflects. See IndexedAccount."""
+
+    origin: int
+    modseq: int
+    change_hash: int
 
 
 @dataclass(slots=True)
@@ -48,7 +57,7 @@ class PinnedAccount:
     record: record_pb2.AccountRecord
     source: str
 
-    def continues(self, indexed: IndexedAccount) -> bool:
+    def continues(self, indexed: HistoryMark) -> bool:
         """Return whether the changes since the index was updated are all known and lead here."""
         record = self.record
         if indexed.origin != self._hash_origin():
@@ -56,19 +65,19 @@ class PinnedAccount:
         if not record.trimmed_modseq <= indexed.modseq <= record.modseq:
             return False
         is_trimmed = indexed.modseq == record.trimmed_modseq
-        return is_trimmed or indexed.change_hash == self._hash_change(indexed.modseq)
+        return is_trimmed or indexed.change_hash == self.hash_change(indexed.modseq)
 
-    def mark_current(self, indexed: IndexedAccount) -> None:
+    def mark_current(self, indexed: HistoryMark) -> None:
         """Record in `indexed` that it reflects all changes up to this state."""
         indexed.origin, indexed.modseq = self._hash_origin(), self.record.modseq
-        indexed.change_hash = self._hash_change(indexed.modseq)
+        indexed.change_hash = self.hash_change(indexed.modseq)
 
     def _hash_origin(self) -> int:
         record = self.record
         origin = f"{self.source} {record.restore_epoch} {record.creation_index} {record.created_ms}"
         return xxhash.xxh3_64_intdigest(origin.encode())
 
-    def _hash_change(self, modseq: int) -> int:
+    def hash_change(self, modseq: int) -> int:
         return xxhash.xxh3_64_intdigest(self.view.get(keys.change(self.prefix, modseq)) or b"")
 
 

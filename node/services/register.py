@@ -9,6 +9,7 @@ import grpc
 from grpc_health.v1 import health
 from grpc_reflection.v1alpha import reflection
 
+from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.accounts import login_state, logins, mailboxes
 from mailraft.node.services.accounts.accounts import AccountHandler
@@ -23,7 +24,10 @@ from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
 from mailraft.node.services.reading import blobs, flags, messages, recoverable
 from mailraft.node.services.reading import documents as document_reads
+from mailraft.node.services.reading.mailboxes import MailboxReadHandler
 from mailraft.node.services.reading.pages import PageCache
+from mailraft.node.services.reading.query import QueryHandler
+from mailraft.node.services.reading.query_runner import QueryRunner
 from mailraft.node.services.reading.search import SearchHandler
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.node.services.reading.threads import ThreadHandler
@@ -47,15 +51,17 @@ def create_services(
     *,
     pages: PageCache | None = None,
     index: SearchIndex | None = None,
+    query_cache: QueryCache | None = None,
 ) -> list[BoundService]:
     """Create the handlers of a node and bind them to the services of mailraft.v1.
 
     Handlers are found by name, so a new RPC in one of these modules or classes needs no entry here.
     """
     steps = ReadScheduler()
+    runner = QueryRunner(steps, query_cache or QueryCache(), index)
     services = [
         bind_service("AccountService", AccountHandler()),
-        bind_service("MailboxService", mailboxes, recoverable),
+        bind_service("MailboxService", mailboxes, MailboxReadHandler(runner), recoverable),
         bind_service(
             "MessageService",
             append,
@@ -69,12 +75,13 @@ def create_services(
             recoverable,
             waiting,
             messages.ListingHandler(steps, pages or PageCache()),
-            SearchHandler(steps, index),
+            SearchHandler(steps, index, runner),
             ThreadHandler(steps),
             WatchHandler(node, stopping),
             WatchShardHandler(stopping),
         ),
         bind_service("BlobService", blobs, StructureService(), UploadHandler()),
+        bind_service("QueryService", QueryHandler(steps, runner)),
         bind_service("DocumentService", document_reads, document_writes),
         bind_service("LoginService", logins, login_state, logins.PasswordCheckHandler()),
         bind_service("SessionService", SessionRelay(node, stopping)),
@@ -98,6 +105,7 @@ async def register(
     pages: PageCache | None = None,
     index: SearchIndex | None = None,
     wrap: HandlerWrapper | None = None,
+    query_cache: QueryCache | None = None,
 ) -> health.aio.HealthServicer:
     """Add the mailraft.v1, health and reflection services to a server that has not started yet.
 
@@ -108,14 +116,20 @@ async def register(
     The arguments `node`, `maps` and `version` are required. They have defaults only so that `node`
     can also be passed as `shards`, its name in release 0.3.0. Set the event `stopping` before
     `server.stop()` to end the streams that never end by themselves. `extra` lists additional
-    services to serve, such as those of the control plane. `pages` replaces the default page cache.
-    Without an `index`, searches read every message. `wrap` does not apply to tunneled calls.
+    services to serve, such as those of the control plane. `pages` and `query_cache` replace the
+    default caches. Without an `index`, searches read every message. `wrap` does not apply to
+    tunneled calls.
     """
     node = shards if node is None else node
     if node is None or maps is None or version is None:
         raise TypeError("register() requires the arguments node, maps and version")
     stopping = stopping or asyncio.Event()
-    services = [*create_services(node, maps, version, stopping, pages=pages, index=index), *extra]
+    services = [
+        *create_services(
+            node, maps, version, stopping, pages=pages, index=index, query_cache=query_cache
+        ),
+        *extra,
+    ]
     handlers = [create_grpc_handler(each, node) for each in services]
     if wrap is not None:
         server.add_generic_rpc_handlers(tuple(wrap(handlers, stopping)))

@@ -27,7 +27,7 @@ from mailraft.cluster.cli.mail.selection import select_messages
 from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
-from mailraft.v1 import message_pb2
+from mailraft.v1 import message_pb2, query_pb2
 from mailraft.wire import errors
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
@@ -132,15 +132,21 @@ async def list_(
     account: AccountArgument,
     mailbox: MailboxArgument = INBOX,
     limit: searching.LimitOption = 50,
+    threads: Annotated[
+        bool, typer.Option("--threads", help="Show one row for each thread.")
+    ] = False,
 ) -> None:
-    """List the messages in a mailbox, newest first.
+    """List the messages or threads in a mailbox, newest first.
 
     Example: mailraft mail list alice INBOX --limit 10
 
-    Example: mailraft mail list alice Archive/2026
+    Example: mailraft mail list alice Archive/2026 --threads
     """
     results: list[message_pb2.Message] = []
     mailbox_id = (await session.client.find_mailbox(account, mailbox)).id
+    if threads:
+        await _list_threads(session, account, mailbox_id, limit)
+        return
     token = ""
     while True:
         page = await session.client.list_messages(
@@ -167,6 +173,29 @@ async def list_(
     )
     if session.output is Output.TABLE and total > len(results):
         typer.echo(f"{len(results)} of {total} messages (more: --limit {total})", err=True)
+
+
+async def _list_threads(session: CommandSession, account: str, mailbox_id: str, limit: int) -> None:
+    # The key keeps a thread from being listed twice if new mail shifts the pages.
+    rows: dict[str, query_pb2.QueryRow] = {}
+    position = 0
+    while True:
+        page = await session.client.query_messages(
+            account,
+            mailbox_id,
+            collapse_threads=True,
+            position=position,
+            limit=min(PAGE_SIZE, limit - len(rows)),
+        )
+        rows.update((each.thread.id, each) for each in page.rows)
+        position, total = position + len(page.rows), page.total
+        if position >= total or len(rows) >= limit:
+            break
+    threads = [message_format.thread_to_json(each, mailbox_id) for each in rows.values()]
+    table = [message_format.format_thread_row(each) for each in rows.values()]
+    emit(session.output, {"total": total, "threads": threads}, message_format.THREAD_HEADERS, table)
+    if session.output is Output.TABLE and total > len(rows):
+        typer.echo(f"{len(rows)} of {total} threads (more: --limit {total})", err=True)
 
 
 app.command()(searching.search)

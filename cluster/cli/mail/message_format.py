@@ -6,12 +6,13 @@ import datetime as dt
 from collections.abc import Mapping, Sequence
 
 from mailraft.cluster.cli.mail.query import FLAGS
-from mailraft.v1 import message_pb2, search_pb2
+from mailraft.v1 import message_pb2, query_pb2, search_pb2
 
 SUBJECT_CHARS = 60
 FROM_CHARS = 32
 
 HEADERS = ("UID", "MESSAGE", "BYTES", "RECEIVED", "FLAGS", "FROM", "SUBJECT")
+THREAD_HEADERS = ("THREAD", "MESSAGE", "TOTAL", "UNREAD", "RECEIVED", "PARTICIPANTS", "SUBJECT")
 
 
 def to_json(message: message_pb2.Message, mailbox_id: str = "") -> dict[str, object]:
@@ -32,16 +33,41 @@ def to_json(message: message_pb2.Message, mailbox_id: str = "") -> dict[str, obj
 def format_row(message: message_pb2.Message, mailbox_id: str = "") -> Sequence[object]:
     """Return a message as a table row with the columns of HEADERS."""
     envelope = message.derived.envelope
-    received = dt.datetime.fromtimestamp(message.internal_time_ms / 1000, dt.UTC)
     sender = format_address(envelope.from_addrs[0]) if envelope.from_addrs else ""
     return (
         _find_uid(message, mailbox_id),
         message.id,
         message.size_bytes,
-        f"{received:%Y-%m-%d %H:%M:%S}",
+        _format_received(message),
         format_flags(message, mailbox_id),
         _truncate(sender, FROM_CHARS),
         _truncate(envelope.subject, SUBJECT_CHARS),
+    )
+
+
+def thread_to_json(row: query_pb2.QueryRow, mailbox_id: str) -> dict[str, object]:
+    """Return a thread as JSON, with the message that represents it in a mailbox."""
+    return {
+        "id": row.thread.id,
+        "messages": row.thread.total_messages,
+        "unread": row.thread.unread_messages,
+        "participants": [format_address(each) for each in row.thread.participants],
+        "preview": row.thread.preview,
+        "message": to_json(row.message, mailbox_id),
+    }
+
+
+def format_thread_row(row: query_pb2.QueryRow) -> Sequence[object]:
+    """Return a thread as a table row with the columns of THREAD_HEADERS."""
+    names = ", ".join(each.name or format_address(each) for each in row.thread.participants)
+    return (
+        row.thread.id,
+        row.message.id,
+        row.thread.total_messages,
+        row.thread.unread_messages,
+        _format_received(row.message),
+        _truncate(names, FROM_CHARS),
+        _truncate(row.message.derived.envelope.subject, SUBJECT_CHARS),
     )
 
 
@@ -91,6 +117,10 @@ def _excerpt_to_json(excerpt: search_pb2.Excerpt) -> dict[str, object] | None:
         "has_text_before": excerpt.has_text_before,
         "has_text_after": excerpt.has_text_after,
     }
+
+
+def _format_received(message: message_pb2.Message) -> str:
+    return f"{dt.datetime.fromtimestamp(message.internal_time_ms / 1000, dt.UTC):%Y-%m-%d %H:%M:%S}"
 
 
 def _find_uid(message: message_pb2.Message, mailbox_id: str) -> int:

@@ -86,6 +86,11 @@ class NodeSettings(ServerSettings):
     """Size of the RocksDB block cache, which holds recently read data, in bytes."""
     page_cache_bytes: Size = Field(default=64 * MIB, ge=0)
     """Size of the cache for recently listed pages of mailboxes, in bytes; 0 disables it."""
+    query_cache_bytes: Size = Field(default=256 * MIB, ge=MIB)
+    """Size of the cache for the sorted lists and thread counts of recently queried accounts.
+
+    An account takes about 100 bytes per message. IMAP, POP3 and LMTP do not use this cache.
+    """
     memtable_bytes: Size = Field(default=64 * MIB, ge=4 * MIB)
     """Memory for recently written data of all shards together, in bytes.
 

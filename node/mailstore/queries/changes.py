@@ -204,7 +204,7 @@ def list_changes(
     prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
     page = _ChangePage(kinds, count)
     position, full = since, False
-    for modseq, row in _scan_records(view, prefix, since, record.modseq):
+    for modseq, row in scan_records(view, prefix, since, record.modseq):
         begin = since.position if modseq == since.modseq + 1 else 0
         for index in range(begin, len(row.changes)):
             if not page.try_add(row.changes[index]):
@@ -231,7 +231,7 @@ def summarize_changes(view: View, account_id: str, since: ChangePosition) -> Cha
     prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
     kinds: set[ObjectKind] = set()
     numbers: dict[int, None] = {}
-    for count, (_, row) in enumerate(_scan_records(view, prefix, since, record.modseq)):
+    for count, (_, row) in enumerate(scan_records(view, prefix, since, record.modseq)):
         if count >= SUMMARY_ROWS_MAX:
             return ChangeSummary(record.modseq, None, None)
         for change in row.changes:
@@ -253,7 +253,7 @@ def summarize_changes(view: View, account_id: str, since: ChangePosition) -> Cha
 def check_retained(view: View, account_id: str, since: ChangePosition) -> None:
     """Raise STATE_TOO_OLD if any change after the position `since` has been trimmed."""
     prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
-    for _ in _scan_records(view, prefix, since, record.modseq):
+    for _ in scan_records(view, prefix, since, record.modseq):
         return
 
 
@@ -261,7 +261,7 @@ def state_too_old_error(message: str) -> MailstoreError:
     return MailstoreError(error_pb2.ERROR_REASON_STATE_TOO_OLD, message)
 
 
-def _scan_records(
+def scan_records(
     view: View, prefix: bytes, since: ChangePosition, last: int
 ) -> Iterator[tuple[int, record_pb2.ChangeRecord]]:
     """Yield the change records after `since` up to the MODSEQ `last`, each with its MODSEQ.

@@ -90,6 +90,16 @@ def unsupported_error(feature: str) -> MailstoreError:
     )
 
 
+class ScanLimitError(MailstoreError):
+    """A search page would have to read too many messages, so the query index must answer it."""
+
+    def __init__(self, feature: str) -> None:
+        super().__init__(
+            error_pb2.ERROR_REASON_FILTER_UNSUPPORTED,
+            f"filter: {feature} is not supported by this search; call QueryMessages instead",
+        )
+
+
 class FilterCompiler:
     """Compiles a tree of search conditions into a single predicate.
 

@@ -7,8 +7,8 @@ The requested sort order determines the strategy:
   slice expires. Messages may be added and removed between pages, and each message that stays is
   returned exactly once.
 - Any other order needs a full sort. Each page examines all messages in scope and returns the first
-  ones after the previous page, pausing whenever its time slice expires. The search is rejected if
-  the scope has more than SORTED_MAX messages.
+  ones after the previous page, pausing whenever its time slice expires. A scope of more than
+  SORTED_MAX messages is left to the query index.
 
 If the search index can decide conditions on text, both strategies read only the records of possible
 matches (see search_rows.py). A page of a scan then pauses when its time slice expires, and it ends
@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from heapq import nsmallest
 from itertools import islice
 from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.mime import subjects
@@ -39,6 +39,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries, search_rows, search_scans
 from mailraft.node.mailstore.queries.filters import (
     MessagePredicate,
+    ScanLimitError,
     SearchCandidate,
     unsupported_error,
 )
@@ -152,17 +153,40 @@ SearchTask = Generator[Pause, None, SearchPage]
 def search(view: View, query: SearchQuery, position: bytes = b"") -> SearchTask:
     """Return a generator that computes the page of search results after `position`.
 
-    An empty position gives the first page. Raises FILTER_UNSUPPORTED for a sort order that cannot
-    be paged in bounded memory, and ValueError for an invalid position.
+    An empty position gives the first page. Raises ScanLimitError if the page cannot be computed
+    with bounded work, and ValueError for an invalid position.
     """
-    first, _ = query.sort[0]
-    if not query.mailbox and any(
-        sort_property is SortProperty.UID for sort_property, _ in query.sort
-    ):
-        raise unsupported_error("sorting by UID without a mailbox")
-    if len(query.sort) == 1 and first in (SortProperty.RECEIVED, SortProperty.UID):
+    check_sort(query.sort, query.mailbox)
+    if _is_scanned(query.sort):
         return _search_by_scan(view, query, position)
     return _search_by_sort(view, query, position)
+
+
+def check_sort(sort: Sequence[SortKey], mailbox: int) -> None:
+    if not mailbox and any(each is SortProperty.UID for each, _ in sort):
+        raise unsupported_error("sorting by UID without a mailbox")
+
+
+class PositionFormat(NamedTuple):
+    """Computes the position of a message in a search, and converts a position to a sort key."""
+
+    make: Callable[[record_pb2.MessageRecord], bytes]
+    parse: Callable[[bytes], Any]
+
+
+def get_position_format(query: SearchQuery, position: bytes) -> PositionFormat | None:
+    """Return the positions of a search, or None if it uses the order of nodes before 0.4.0."""
+    if not _is_scanned(query.sort):
+        make_key = make_sort_key_function(query.sort, query.mailbox)
+        return PositionFormat(lambda record: make_key(SearchCandidate(record)), bytes)
+    scan = _choose_scan(query, position)
+    if isinstance(scan, search_scans.LegacyAccountScan):
+        return None
+    return PositionFormat(scan.make_cursor, scan.parse_cursor)
+
+
+def _is_scanned(sort: Sequence[SortKey]) -> bool:
+    return len(sort) == 1 and sort[0][0] in (SortProperty.RECEIVED, SortProperty.UID)
 
 
 # ---- Searching by index scan ---------------------------------------------------------------------
@@ -287,7 +311,7 @@ def _search_by_sort(view: View, query: SearchQuery, position: bytes) -> SearchTa
         raise unsupported_error(f"sorting by more than {SORT_KEYS_MAX} properties")
     prefix, cleared = queries.get_read_scope(view, query.account_id)
     _check_scope(view, query, cleared)
-    sort_key = _make_sort_key_function(query.sort, query.mailbox)
+    sort_key = make_sort_key_function(query.sort, query.mailbox)
     collapse = _make_collapser(query, sort_key)
     page = SearchPage()
     rows: list[tuple[bytes, record_pb2.MessageRecord, _Records, bool]] = []
@@ -333,7 +357,7 @@ def _check_scope(
             for each in search_scans.list_nonempty_mailboxes(view, query.account_id)
         )
     if total > SORTED_MAX:
-        raise unsupported_error(f"sorting more than {SORTED_MAX} messages in this order")
+        raise ScanLimitError(f"sorting more than {SORTED_MAX} messages in this order")
 
 
 def _scan_scope(
@@ -417,7 +441,7 @@ def _scan_account(view: View, prefix: bytes) -> Iterator[list[record_pb2.Message
         start = chunk[-1][0] + b"\0"
 
 
-def _make_sort_key_function(
+def make_sort_key_function(
     sort: Sequence[SortKey], mailbox: int
 ) -> Callable[[SearchCandidate], bytes]:
     """Return a function that computes a message's binary sort key, with its number as

@@ -12,8 +12,8 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries
 from mailraft.node.mailstore.queries.filters import (
     MessagePredicate,
+    ScanLimitError,
     SearchCandidate,
-    unsupported_error,
 )
 
 MESSAGES_MAX = 1_000  # Only this many of the newest messages of a thread are returned.
@@ -67,6 +67,7 @@ class ThreadReader:
         self._counted: set[int] = set()
         self.messages_read = 0  # The number of messages read so far.
         self._missed = False  # A predicate needed the keywords of a thread that has not been read.
+        self.members_max = READ_MAX  # The limit for a single thread.
         self.paused = False  # The reader has yielded at least once.
 
     def __contains__(self, thread: int) -> bool:
@@ -81,14 +82,15 @@ class ThreadReader:
     def scan_members(self, thread: int) -> Iterator[record_pb2.MessageRecord]:
         """Yield the visible messages of a thread, the most recently stored message first.
 
-        Raises FILTER_UNSUPPORTED when the search page has read more than READ_MAX messages.
+        Raises ScanLimitError when the search page has read more than READ_MAX messages.
         """
         counts = thread not in self._counted
         self._counted.add(thread)
-        for record in _scan_newest_first(self._view, self._prefix, thread, self._cleared):
+        members = _scan_newest_first(self._view, self._prefix, thread, self._cleared)
+        for count, record in enumerate(members, 1):
             self.messages_read += counts
-            if self.messages_read > READ_MAX:
-                raise unsupported_error(f"a condition on threads of more than {READ_MAX} messages")
+            if self.messages_read > READ_MAX or count > self.members_max:
+                raise ScanLimitError("reading such long threads")
             yield record
 
     def get_keywords(self, thread: int) -> tuple[frozenset[str], frozenset[str]] | None:
@@ -105,7 +107,7 @@ class ThreadReader:
     ) -> Generator[None, None, bool | None]:
         """Evaluate a predicate on a message, reading its thread if the result depends on it.
 
-        Raises FILTER_UNSUPPORTED when the search page has read more than READ_MAX messages.
+        Raises ScanLimitError when the search page has read more than READ_MAX messages.
         """
         self._missed = False
         matches = test(candidate)
@@ -150,7 +152,7 @@ class ThreadCollapser:
         """Return the earlier messages of the candidate's thread that might also match.
 
         These are the messages that sort before the candidate and whose result depends on their
-        text. Returns None if an earlier message is known to match. Raises FILTER_UNSUPPORTED if too
+        text. Returns None if an earlier message is known to match. Raises ScanLimitError if too
         many thread members must be read.
         """
         thread = candidate.record.thread

@@ -1,19 +1,19 @@
-"""The handlers of MailboxService, which creates, reads, updates, deletes and lists mailboxes."""
+"""The handlers of MailboxService that create, update and delete mailboxes."""
 
 from __future__ import annotations
 
 import contextlib
 
-from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.services import convert, read_levels, validate
-from mailraft.node.services.base import HandlerCall, ResponseBudget
+from mailraft.node.services import convert, validate
+from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import mutations
-from mailraft.v1 import common_pb2, message_service_pb2
+from mailraft.v1 import common_pb2
 from mailraft.v1 import mailbox_pb2 as pb
-from mailraft.wire import errors, feature_levels, limits, tokens
+from mailraft.wire import errors, feature_levels, limits
 
 _INBOX = "INBOX"
 _UPDATABLE_FIELDS = (
@@ -59,19 +59,6 @@ async def CreateMailbox(
     )
 
 
-async def GetMailbox(request: pb.GetMailboxRequest, call: HandlerCall) -> pb.GetMailboxResponse:
-    validate.check_account_id(request.account_id)
-    snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
-    record = find_requested_mailbox(snapshot.view, request)
-    state = queries.get_account_state(snapshot.view, request.account_id)
-    keywords = queries.list_keywords(snapshot.view, request.account_id, record.mailbox)
-    return pb.GetMailboxResponse(
-        state=snapshot.state,
-        served=snapshot.served,
-        mailbox=convert.to_mailbox(record, state, keywords),
-    )
-
-
 async def UpdateMailbox(
     request: pb.UpdateMailboxRequest, call: HandlerCall
 ) -> pb.UpdateMailboxResponse:
@@ -109,76 +96,6 @@ async def DeleteMailbox(
         request, call, "delete_mailbox", action, requested_action=requested, if_object=request.etag
     )
     return pb.DeleteMailboxResponse(state=result.state, served=result.served)
-
-
-async def ListMailboxes(
-    request: pb.ListMailboxesRequest, call: HandlerCall
-) -> pb.ListMailboxesResponse:
-    """Return a page of an account's mailboxes in the order of their creation."""
-    validate.check_account_id(request.account_id)
-    token_scope = ("ListMailboxes", request.account_id)
-    after = 0
-    if request.page_token:
-        after = int.from_bytes(tokens.decode_page_token(request.page_token, token_scope))
-    snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
-    state = queries.get_account_state(snapshot.view, request.account_id)
-    page_size = validate.resolve_page_size(request.page_size)
-    if request.descendants_of:
-        superior = validate.parse_mailbox_id(request.descendants_of)
-        records, next_after = queries.list_descendants(
-            snapshot.view, request.account_id, superior, after, page_size
-        )
-    else:
-        records, next_after = queries.list_mailboxes(
-            snapshot.view, request.account_id, after, page_size
-        )
-    response = pb.ListMailboxesResponse(state=snapshot.state, served=snapshot.served)
-    budget = ResponseBudget()
-    for record in records:
-        keywords = queries.list_keywords(snapshot.view, request.account_id, record.mailbox)
-        mailbox = convert.to_mailbox(record, state, keywords)
-        if not budget.take(mailbox.ByteSize()):
-            next_after = after
-            break
-        response.mailboxes.append(mailbox)
-        after = record.mailbox
-    if next_after:
-        response.next_page_token = tokens.encode_page_token(token_scope, next_after.to_bytes(4))
-    return response
-
-
-def find_requested_mailbox(
-    view: View,
-    request: pb.GetMailboxRequest
-    | message_service_pb2.ListMessagesRequest
-    | message_service_pb2.ListUidsRequest,
-) -> record_pb2.MailboxRecord:
-    """Return the mailbox that a request identifies by id, role or path.
-
-    Raises UID_VALIDITY_MISMATCH if the request specifies a UIDVALIDITY that the mailbox does not
-    have.
-    """
-    match request.WhichOneof("mailbox"):
-        case "mailbox_id":
-            number = validate.parse_mailbox_id(request.mailbox_id)
-            record = queries.get_mailbox(view, request.account_id, number)
-        case "mailbox_role":
-            role = validate.check_role(request.mailbox_role, "mailbox_role")
-            record = queries.get_mailbox_by_role(view, request.account_id, role)
-        case "mailbox_path" if isinstance(request, pb.GetMailboxRequest):
-            names = request.mailbox_path.names
-            if not 1 <= len(names) <= limits.MAILBOX_DEPTH_MAX:
-                raise validate.bad_field_error(
-                    "mailbox_path", f"must contain 1 to {limits.MAILBOX_DEPTH_MAX} names"
-                )
-            record = queries.get_mailbox_by_path(view, request.account_id, names)
-        case _:
-            raise validate.bad_field_error(
-                "mailbox_id", "either mailbox_id or mailbox_role must be set"
-            )
-    if not isinstance(request, pb.GetMailboxRequest) and request.uid_validity:
-        queries.check_uid_validity(record, request.uid_validity)
-    return record
 
 
 def _check_inbox(

@@ -18,8 +18,8 @@ from mailraft.node.mailstore.queries import queries, search, search_scans, uid_g
 from mailraft.node.mailstore.queries.text_conditions import Pause
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.services import convert, read_levels, validate
-from mailraft.node.services.accounts import mailboxes
 from mailraft.node.services.base import HandlerCall, ResponseBudget
+from mailraft.node.services.reading import mailboxes
 from mailraft.node.services.reading.headers import PAGE_MESSAGES_MAX, HeaderReader
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import compile_filter

@@ -4,34 +4,43 @@ The work of each page is bounded (see mailstore/queries/search.py) and runs in s
 (see services/time_slicing.py). If a match depends on the text of a message that the search index
 lacks, the message is read afterwards, one at a time, up to limits on messages, bytes and time. The
 next page continues after the last message examined.
+
+A page that would exceed those bounds, because a mailbox is too large to sort or a thread is too
+long, is taken from the query index. The page tokens are the same either way.
 """
 
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from contextlib import closing
 from copy import copy
 from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.mime import message_text
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore import uid_sets
-from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import filters, queries, search, search_scans
 from mailraft.node.mailstore.queries.text_conditions import (
     TextFilter,
     TextIndex,
     TextVerdicts,
-    parse_text_conditions,
 )
 from mailraft.node.mailstore.queries.threads import ThreadReader
+from mailraft.node.query_index import table_filter
+from mailraft.node.query_index.cache import QueryCache
+from mailraft.node.query_index.result_list import ListDefinition, ResultList
+from mailraft.node.query_index.steps import Steps
 from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
-from mailraft.node.services.reading import blob_source, headers, snippets
+from mailraft.node.services.reading import snippets
+from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
+from mailraft.node.services.reading.text_matcher import TextMatcher
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
 from mailraft.v1 import search_pb2 as pb
@@ -42,21 +51,33 @@ TEXTS_MAX = 100
 TEXTS_MAX_BYTES = 4 * 1024 * 1024
 # This much of a call's deadline is reserved for sending the response.
 REPLY_RESERVE_S = 0.5
-# Searching a header of up to this size is faster than dispatching it to a worker thread.
-HEADER_INLINE_MAX_BYTES = 4 * 1024
 # A `uids_only` search continues for at most this long and over at most this many messages.
 UIDS_S, UIDS_MAX = 0.5, 100_000
 # The maximum number of UID ranges that are scanned separately, because a search cannot yield
 # between empty ranges.
 RANGES_MAX = 500
+# Each page of a scan reads its threads again, so the query index is faster for a longer thread.
+THREAD_MEMBERS_MAX = 200
 
 _MessageToProto = Callable[[record_pb2.MessageRecord], message_pb2.Message]
 _NEWEST_FIRST: search.SortKey = (search.SortProperty.RECEIVED, True)
 
 
+class _FilledPage(NamedTuple):
+    response: pb.SearchMessagesResponse
+    results: search.SearchPage
+    next_position: bytes
+
+
 class SearchHandler:
-    def __init__(self, scheduler: ReadScheduler, index: SearchIndex | None = None) -> None:
+    def __init__(
+        self,
+        scheduler: ReadScheduler,
+        index: SearchIndex | None = None,
+        runner: QueryRunner | None = None,
+    ) -> None:
         self._scheduler, self._index = scheduler, index
+        self._runner = runner or QueryRunner(scheduler, QueryCache(), index)
 
     async def SearchMessages(
         self, request: pb.SearchMessagesRequest, call: HandlerCall
@@ -72,9 +93,7 @@ class SearchHandler:
 
         Other calls can run between the pages.
         """
-        if not request.mailbox_id or _parse_sort(request.sort) != [
-            (search.SortProperty.UID, False)
-        ]:
+        if not request.mailbox_id or parse_sort(request.sort) != [(search.SortProperty.UID, False)]:
             raise validate.bad_field_error(
                 "uids_only", "requires mailbox_id and a sort by ascending UID"
             )
@@ -98,8 +117,8 @@ class SearchHandler:
         self, request: pb.SearchMessagesRequest, call: HandlerCall
     ) -> pb.SearchMessagesResponse:
         validate.check_account_id(request.account_id)
-        message_view = validate.resolve_view(request.view)
-        sort = _parse_sort(request.sort)
+        validate.resolve_view(request.view)
+        sort = parse_sort(request.sort)
         message_filter = request.filter if request.HasField("filter") else None
         token_scope = (
             "SearchMessages",
@@ -128,7 +147,7 @@ class SearchHandler:
             page_size = validate.resolve_page_size(request.page_size)
             query = search.SearchQuery(
                 account_id=request.account_id,
-                mailbox=mailbox or _find_required_mailbox(view, request.account_id, message_filter),
+                mailbox=mailbox or find_required_mailbox(view, request.account_id, message_filter),
                 test=test,
                 sort=sort,
                 count=page_size,
@@ -140,27 +159,24 @@ class SearchHandler:
                 index=await self._open_index(request, snapshot.replica, view, verdicts, call),
                 uids_only=request.uids_only,
             )
+            positions = search.get_position_format(query, position)
+            if positions is not None and not table_filter.needs_records(request.filter):
+                threads.members_max = THREAD_MEMBERS_MAX
             try:
-                work = search.search(view, query, position)
-                results = await self._scheduler.run(work, view, call)
-            except ValueError:
-                raise errors.BadPageTokenError from None
-            response = pb.SearchMessagesResponse(
-                state=snapshot.state,
-                served=snapshot.served,
-                examined_messages=results.examined + threads.messages_read,
-            )
-            to_proto = convert.MessageConverter(view, request.account_id, message_view).to_proto
-            if results.undecided or results.earlier_candidates:
-                # Messages that are converted after the next await must be from the same state.
-                view.pin()
-                results = await _resolve_text_matches(
-                    _TextMatcher(snapshot, query, message_filter, call), results, page_size, call
+                page = await self._scan(request, snapshot, view, query, position, call)
+            except filters.ScanLimitError:
+                if positions is None:
+                    raise
+                view.close()
+                serialized = request.filter.SerializeToString(deterministic=True)
+                definition = ListDefinition(
+                    query.mailbox, mailbox, serialized, tuple(sort), query.collapse
                 )
-            if request.uids_only:
-                next_position = _add_uids(results, response.uid_ranges)
-            else:
-                next_position = _add_messages(results, to_proto, response.messages)
+                read = partial(_read_list_page, request, positions, position)
+                page = await self._runner.read_list(
+                    request.account_id, snapshot, definition, read, call
+                )
+        response, results, next_position = page
         if request.include_snippets:
             records = results.messages
             count = await snippets.add_snippets(request, response, records, snapshot.replica, call)
@@ -169,6 +185,30 @@ class SearchHandler:
         if next_position:
             response.next_page_token = tokens.encode_page_token(token_scope, next_position)
         return response
+
+    async def _scan(
+        self,
+        request: pb.SearchMessagesRequest,
+        snapshot: read_levels.AccountReadView,
+        view: PinnableView,
+        query: search.SearchQuery,
+        position: bytes,
+        call: HandlerCall,
+    ) -> _FilledPage:
+        """Compute a page from the records of the store, or raise ScanLimitError."""
+        try:
+            results = await self._scheduler.run(search.search(view, query, position), view, call)
+        except ValueError:
+            raise errors.BadPageTokenError from None
+        results.examined += query.threads.messages_read
+        if results.undecided or results.earlier_candidates:
+            # Messages that are converted after the next await must be from the same state.
+            view.pin()
+            texts = _PageTextMatcher(
+                snapshot.replica, query.account_id, request.filter, query.test, query.index, call
+            )
+            results = await _resolve_text_matches(texts, results, query.count, call)
+        return _fill_page(request, snapshot, view, results)
 
     async def _open_index(
         self,
@@ -193,13 +233,57 @@ class SearchHandler:
         )
 
 
+def _read_list_page(
+    request: pb.SearchMessagesRequest,
+    positions: search.PositionFormat,
+    position: bytes,
+    turn: QueryTurn,
+    results: ResultList,
+) -> Steps[_FilledPage]:
+    """Return the page of a list in the query index that follows the position of a search."""
+
+    def read_record(row: int) -> record_pb2.MessageRecord:
+        return turn.read_records([int(results.table["number"][row])])[0]
+
+    def read_key(row: int) -> Any:
+        return positions.parse(positions.make(read_record(row)))
+
+    start = bisect_right(results.order, positions.parse(position), key=read_key) if position else 0
+    end, page = start + validate.resolve_page_size(request.page_size), search.SearchPage()
+    for row in results.order[start:end].tolist():
+        record = read_record(row)
+        page.add(record, positions.make(record), [], is_decided=True)
+        page.examined += 1
+        if turn.should_pause():
+            yield None
+    if end < len(results.order):
+        page.next_position = page.positions[-1]
+    return _fill_page(request, turn.snapshot, turn.view, page)
+
+
+def _fill_page(
+    request: pb.SearchMessagesRequest,
+    snapshot: read_levels.AccountReadView,
+    view: View,
+    results: search.SearchPage,
+) -> _FilledPage:
+    response = pb.SearchMessagesResponse(
+        state=snapshot.state, served=snapshot.served, examined_messages=results.examined
+    )
+    if request.uids_only:
+        return _FilledPage(response, results, _add_uids(results, response.uid_ranges))
+    message_view = validate.resolve_view(request.view)
+    to_proto = convert.MessageConverter(view, request.account_id, message_view).to_proto
+    return _FilledPage(response, results, _add_messages(results, to_proto, response.messages))
+
+
 async def _resolve_text_matches(
-    texts: _TextMatcher, results: search.SearchPage, page_size: int, call: HandlerCall
+    texts: _PageTextMatcher, results: search.SearchPage, page_size: int, call: HandlerCall
 ) -> search.SearchPage:
     """Complete a page of search results by reading the messages whose match depends on text.
 
     The page ends early if the read budget or the deadline is reached. Raises BLOB_CORRUPT, or
-    FILTER_UNSUPPORTED if collapsing a single thread would require reading too much.
+    ScanLimitError if collapsing a single thread would require reading too much.
     """
     messages: list[record_pb2.MessageRecord] = []
     positions: list[bytes] = []
@@ -223,9 +307,7 @@ async def _resolve_text_matches(
             if hidden is None and last:
                 return end_page()
             if hidden is None:
-                raise errors.FilterUnsupportedError(
-                    "collapse_threads: the earlier messages of a thread are too large to search"
-                )
+                raise filters.ScanLimitError("collapsing a thread with so much text")
             matches = not hidden
         if matches:
             messages.append(record)
@@ -257,7 +339,7 @@ def compile_filter(
     return compiler.compile(message_filter)
 
 
-def _parse_sort(sort_keys: Sequence[pb.SortKey]) -> list[search.SortKey]:
+def parse_sort(sort_keys: Sequence[pb.SortKey]) -> list[search.SortKey]:
     if len(sort_keys) > search.SORT_KEYS_MAX:
         raise validate.bad_field_error(
             "sort", f"must contain at most {search.SORT_KEYS_MAX} sort keys"
@@ -271,7 +353,7 @@ def _parse_sort(sort_keys: Sequence[pb.SortKey]) -> list[search.SortKey]:
     return parsed or [_NEWEST_FIRST]
 
 
-def _find_required_mailbox(
+def find_required_mailbox(
     view: View, account_id: str, message_filter: pb.MessageFilter | None
 ) -> int:
     """Return the mailbox to which a top-level condition restricts the search, or 0 if none does."""
@@ -305,18 +387,6 @@ def _find_required_uids(request: pb.SearchMessagesRequest) -> list[tuple[int, in
     return list(zip(numbers[::2], numbers[1::2], strict=True))
 
 
-def _needs_body(message_filter: pb.MessageFilter) -> bool:
-    """Return whether a filter searches more than the header section of a message."""
-    children = (
-        *message_filter.all_of.filters,
-        *message_filter.any_of.filters,
-        *message_filter.none_of.filters,
-    )
-    if message_filter.HasField("text"):
-        return any(each.in_body for each in parse_text_conditions(message_filter)[0])
-    return any(map(_needs_body, children))
-
-
 def _add_uids(results: search.SearchPage, into: MutableSequence[int]) -> bytes:
     """Add the UIDs of a page of results to a range list, and return the next page's position."""
     uids = [search_scans.parse_mailbox_cursor(each)[0] for each in results.positions]
@@ -348,94 +418,24 @@ def _add_messages(
     return results.next_position
 
 
-class _TextMatcher:
-    """Reads message text for one search page, within a budget, to decide whether messages match."""
-
-    def __init__(
-        self,
-        snapshot: read_levels.AccountReadView,
-        query: search.SearchQuery,
-        message_filter: pb.MessageFilter | None,
-        call: HandlerCall,
-    ) -> None:
-        self._in_body = message_filter is not None and _needs_body(message_filter)
-        self._call, self._replica, self._query = call, snapshot.replica, query
-        self._matches: dict[int, bool] = {}  # Cached results by message number.
-        self.reset_budget()
+class _PageTextMatcher(TextMatcher):
+    """Reads message text within the budget of one search page."""
 
     def reset_budget(self) -> None:
-        """Reset the budget of messages and bytes that may be read."""
-        self._remaining_texts, self._remaining_bytes = TEXTS_MAX, TEXTS_MAX_BYTES
+        self.texts_read = self.bytes_read = 0
 
     @property
     def is_exhausted(self) -> bool:
-        return self._remaining_texts <= 0 or self._remaining_bytes <= 0
-
-    async def matches(self, record: record_pb2.MessageRecord) -> bool:
-        """Return whether a message matches, reading its text at most once. Raises BLOB_CORRUPT."""
-        number = record.message
-        if number not in self._matches:
-            self._matches[number] = await self._evaluate(record)
-        return self._matches[number]
+        return self.texts_read >= TEXTS_MAX or self.bytes_read >= TEXTS_MAX_BYTES
 
     async def any_matches(self, records: Iterable[record_pb2.MessageRecord]) -> bool | None:
         """Return whether any of the messages matches, or None if the read budget runs out first."""
         for record in records:
-            if self.is_exhausted and record.message not in self._matches:
+            if self.is_exhausted and record.message not in self.results:
                 return None
             if await self.matches(record):
                 return True
         return False
-
-    async def _evaluate(self, record: record_pb2.MessageRecord) -> bool:
-        test, index = self._query.test, self._query.index
-        # The scan has not looked up the other messages of a thread, nor any after its time ran out.
-        for work in index.decide([record.message]) if index is not None else ():
-            if work is not None:
-                await work
-        if (verdict := test(filters.SearchCandidate(record))) is not None:
-            return verdict
-        try:
-            row = queries.get_message_body(
-                self._replica.view, self._query.account_id, record.message
-            )
-        except MailstoreError:
-            return False  # The message was expunged after the index scan.
-        self._remaining_texts -= 1
-        raw, charset = await self._read_searched(row)
-
-        # This can be slow, because hundreds of conditions may each scan the entire text.
-        def read() -> bool:
-            if charset is None:
-                text = message_text.extract_searchable_text(raw)
-            else:
-                text = message_text.extract_header_text(raw, charset)
-            return test(filters.SearchCandidate(record, text)) is not False
-
-        if self._in_body or len(raw) > HEADER_INLINE_MAX_BYTES:
-            return await asyncio.to_thread(read)
-        await self._call.step.yield_if_expired()
-        return read()
-
-    async def _read_searched(self, row: queries.BodyRow) -> tuple[bytes, str | None]:
-        """Return the part of a message that the filter needs, and for a cold header its charset."""
-        replica, call, end = self._replica, self._call, message_text.MESSAGE_MAX_BYTES
-        stored = None
-        if not self._in_body:
-            stored, summary = blob_source.read_local_or_summary(replica, row, call)
-            if summary is not None and summary.header:
-                self._remaining_bytes -= summary.ByteSize()
-                return summary.header, summary.header_charset
-        self._remaining_bytes -= min(row.size_bytes, end)
-        if row.parts:
-            pieces = blob_source.read_range(replica, row, 0, end, call)
-            raw = b"".join([each async for each in pieces])
-        else:
-            raw = (await blob_source.read_body(replica, row, call, stored))[:end]
-        # The charset of an 8-bit header is guessed from the parts of the body.
-        if not self._in_body and (header := headers.extract_header(raw)).isascii():
-            raw = header or raw
-        return raw, None
 
 
 assert {each.value for each in search.SortProperty} == {

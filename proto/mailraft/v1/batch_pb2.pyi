@@ -16,6 +16,7 @@ from mailraft.v1 import change_pb2 as _change_pb2
 from mailraft.v1 import delivery_pb2 as _delivery_pb2
 from mailraft.v1 import mailbox_pb2 as _mailbox_pb2
 from mailraft.v1 import message_service_pb2 as _message_service_pb2
+from mailraft.v1 import query_pb2 as _query_pb2
 from mailraft.v1 import search_pb2 as _search_pb2
 import builtins as _builtins
 import sys
@@ -109,6 +110,8 @@ class BatchItem(_message.Message):
     BATCH_GET_THREADS_FIELD_NUMBER: _builtins.int
     SEARCH_MESSAGES_FIELD_NUMBER: _builtins.int
     GET_STRUCTURE_FIELD_NUMBER: _builtins.int
+    QUERY_MESSAGES_FIELD_NUMBER: _builtins.int
+    LIST_QUERY_CHANGES_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     traceparent: _builtins.str
     """The caller's span (W3C Trace Context). It is per item because a batch combines the calls of
@@ -168,6 +171,10 @@ class BatchItem(_message.Message):
     def search_messages(self) -> _search_pb2.SearchMessagesRequest: ...
     @_builtins.property
     def get_structure(self) -> _blob_pb2.GetStructureRequest: ...
+    @_builtins.property
+    def query_messages(self) -> _query_pb2.QueryMessagesRequest: ...
+    @_builtins.property
+    def list_query_changes(self) -> _query_pb2.ListQueryChangesRequest: ...
     def __init__(
         self,
         *,
@@ -198,13 +205,15 @@ class BatchItem(_message.Message):
         batch_get_threads: _message_service_pb2.BatchGetThreadsRequest | None = ...,
         search_messages: _search_pb2.SearchMessagesRequest | None = ...,
         get_structure: _blob_pb2.GetStructureRequest | None = ...,
+        query_messages: _query_pb2.QueryMessagesRequest | None = ...,
+        list_query_changes: _query_pb2.ListQueryChangesRequest | None = ...,
         traceparent: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "request", b"request", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "request", b"request", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "request", b"request", "search_messages", b"search_messages", "traceparent", b"traceparent", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "request", b"request", "search_messages", b"search_messages", "traceparent", b"traceparent", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["deliver_messages", "get_message", "batch_get_messages", "list_messages", "get_blob", "modify_keywords", "append_messages", "get_mailbox", "list_mailboxes", "list_changes", "list_mailbox_changes", "move_messages", "expunge_messages", "list_uids", "get_account", "create_account", "update_account", "delete_account", "create_mailbox", "update_mailbox", "delete_mailbox", "update_memberships", "copy_messages", "undelete_messages", "batch_get_threads", "search_messages", "get_structure"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["deliver_messages", "get_message", "batch_get_messages", "list_messages", "get_blob", "modify_keywords", "append_messages", "get_mailbox", "list_mailboxes", "list_changes", "list_mailbox_changes", "move_messages", "expunge_messages", "list_uids", "get_account", "create_account", "update_account", "delete_account", "create_mailbox", "update_mailbox", "delete_mailbox", "update_memberships", "copy_messages", "undelete_messages", "batch_get_threads", "search_messages", "get_structure", "query_messages", "list_query_changes"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -244,6 +253,8 @@ class BatchResult(_message.Message):
     BATCH_GET_THREADS_FIELD_NUMBER: _builtins.int
     SEARCH_MESSAGES_FIELD_NUMBER: _builtins.int
     GET_STRUCTURE_FIELD_NUMBER: _builtins.int
+    QUERY_MESSAGES_FIELD_NUMBER: _builtins.int
+    LIST_QUERY_CHANGES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def deliver_messages(self) -> _delivery_pb2.DeliverMessagesResponse: ...
     @_builtins.property
@@ -302,6 +313,10 @@ class BatchResult(_message.Message):
     def search_messages(self) -> _search_pb2.SearchMessagesResponse: ...
     @_builtins.property
     def get_structure(self) -> _blob_pb2.GetStructureResponse: ...
+    @_builtins.property
+    def query_messages(self) -> _query_pb2.QueryMessagesResponse: ...
+    @_builtins.property
+    def list_query_changes(self) -> _query_pb2.ListQueryChangesResponse: ...
     def __init__(
         self,
         *,
@@ -333,12 +348,14 @@ class BatchResult(_message.Message):
         batch_get_threads: _message_service_pb2.BatchGetThreadsResponse | None = ...,
         search_messages: _search_pb2.SearchMessagesResponse | None = ...,
         get_structure: _blob_pb2.GetStructureResponse | None = ...,
+        query_messages: _query_pb2.QueryMessagesResponse | None = ...,
+        list_query_changes: _query_pb2.ListQueryChangesResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "error", b"error", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "result", b"result", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "error", b"error", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "result", b"result", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "error", b"error", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "result", b"result", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_messages", b"append_messages", "batch_get_messages", b"batch_get_messages", "batch_get_threads", b"batch_get_threads", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver_messages", b"deliver_messages", "error", b"error", "expunge_messages", b"expunge_messages", "get_account", b"get_account", "get_blob", b"get_blob", "get_mailbox", b"get_mailbox", "get_message", b"get_message", "get_structure", b"get_structure", "list_changes", b"list_changes", "list_mailbox_changes", b"list_mailbox_changes", "list_mailboxes", b"list_mailboxes", "list_messages", b"list_messages", "list_query_changes", b"list_query_changes", "list_uids", b"list_uids", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "query_messages", b"query_messages", "result", b"result", "search_messages", b"search_messages", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["deliver_messages", "get_message", "batch_get_messages", "list_messages", "get_blob", "modify_keywords", "append_messages", "get_mailbox", "list_mailboxes", "list_changes", "list_mailbox_changes", "move_messages", "expunge_messages", "list_uids", "error", "get_account", "create_account", "update_account", "delete_account", "create_mailbox", "update_mailbox", "delete_mailbox", "update_memberships", "copy_messages", "undelete_messages", "batch_get_threads", "search_messages", "get_structure"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["deliver_messages", "get_message", "batch_get_messages", "list_messages", "get_blob", "modify_keywords", "append_messages", "get_mailbox", "list_mailboxes", "list_changes", "list_mailbox_changes", "move_messages", "expunge_messages", "list_uids", "error", "get_account", "create_account", "update_account", "delete_account", "create_mailbox", "update_mailbox", "delete_mailbox", "update_memberships", "copy_messages", "undelete_messages", "batch_get_threads", "search_messages", "get_structure", "query_messages", "list_query_changes"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

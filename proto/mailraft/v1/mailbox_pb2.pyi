@@ -105,10 +105,10 @@ class Mailbox(_message.Message):
     unseen_messages: _builtins.int
     deleted_messages: _builtins.int
     total_threads: _builtins.int
-    """Output only. Not implemented: both values are always 0 and have no meaning. They are reserved
-    for the number of threads with a message in this mailbox, and the number of those with an
-    unseen message in any mailbox other than the trash (totalThreads and unreadThreads in RFC 8621
-    section 2).
+    """Output only. The number of threads with a message in this mailbox, and of those among them with
+    a message that has neither $seen nor $draft (totalThreads and unreadThreads in RFC 8621 section
+    2). For the trash, that message must be in the trash. For another mailbox, it may be in any
+    mailbox except the trash. Both are exact in a response with threads_counted, and otherwise 0.
     """
     unread_threads: _builtins.int
     size_bytes: _builtins.int
@@ -271,9 +271,15 @@ class GetMailboxRequest(_message.Message):
     MAILBOX_ID_FIELD_NUMBER: _builtins.int
     MAILBOX_ROLE_FIELD_NUMBER: _builtins.int
     MAILBOX_PATH_FIELD_NUMBER: _builtins.int
+    THREAD_COUNTS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     mailbox_id: _builtins.str
     mailbox_role: _common_pb2.MailboxRole.ValueType
+    thread_counts: _builtins.bool
+    """Whether to set total_threads and unread_threads, for which a replica reads the account once. If
+    absent, they are set unless that would take more than half a second, or would have to wait for
+    another account. False is the cheapest. Nodes before 0.6.0 never count threads.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -286,13 +292,19 @@ class GetMailboxRequest(_message.Message):
         mailbox_id: _builtins.str = ...,
         mailbox_role: _common_pb2.MailboxRole.ValueType = ...,
         mailbox_path: Global___MailboxPath | None = ...,
+        thread_counts: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["mailbox", b"mailbox", "mailbox_id", b"mailbox_id", "mailbox_path", b"mailbox_path", "mailbox_role", b"mailbox_role", "read_options", b"read_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts", "mailbox", b"mailbox", "mailbox_id", b"mailbox_id", "mailbox_path", b"mailbox_path", "mailbox_role", b"mailbox_role", "read_options", b"read_options", "thread_counts", b"thread_counts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "mailbox", b"mailbox", "mailbox_id", b"mailbox_id", "mailbox_path", b"mailbox_path", "mailbox_role", b"mailbox_role", "read_options", b"read_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts", "account_id", b"account_id", "mailbox", b"mailbox", "mailbox_id", b"mailbox_id", "mailbox_path", b"mailbox_path", "mailbox_role", b"mailbox_role", "read_options", b"read_options", "thread_counts", b"thread_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__thread_counts: _TypeAlias = _typing.Literal["thread_counts"]  # noqa: Y015
+    _WhichOneofArgType__thread_counts: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts"]  # noqa: Y015
     _WhichOneofReturnType_mailbox: _TypeAlias = _typing.Literal["mailbox_id", "mailbox_role", "mailbox_path"]  # noqa: Y015
     _WhichOneofArgType_mailbox: _TypeAlias = _typing.Literal["mailbox", b"mailbox"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__thread_counts) -> _WhichOneofReturnType__thread_counts | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_mailbox) -> _WhichOneofReturnType_mailbox | None: ...
 
 Global___GetMailboxRequest: _TypeAlias = GetMailboxRequest  # noqa: Y015
@@ -328,7 +340,10 @@ class GetMailboxResponse(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     SERVED_FIELD_NUMBER: _builtins.int
     MAILBOX_FIELD_NUMBER: _builtins.int
+    THREADS_COUNTED_FIELD_NUMBER: _builtins.int
     state: _builtins.str
+    threads_counted: _builtins.bool
+    """Whether total_threads and unread_threads are set."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -339,10 +354,11 @@ class GetMailboxResponse(_message.Message):
         state: _builtins.str = ...,
         served: _common_pb2.Served | None = ...,
         mailbox: Global___Mailbox | None = ...,
+        threads_counted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mailbox", b"mailbox", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mailbox", b"mailbox", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mailbox", b"mailbox", "served", b"served", "state", b"state", "threads_counted", b"threads_counted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -357,6 +373,7 @@ class ListMailboxesRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     DESCENDANTS_OF_FIELD_NUMBER: _builtins.int
+    THREAD_COUNTS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     page_size: _builtins.int
     page_token: _builtins.str
@@ -364,6 +381,8 @@ class ListMailboxesRequest(_message.Message):
     """If this is the ID of a mailbox, only the mailboxes below it are listed, at a cost that does not
     depend on the number of other mailboxes. Nodes before 0.6.0 ignore this field.
     """
+    thread_counts: _builtins.bool
+    """See GetMailboxRequest.thread_counts."""
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     def __init__(
@@ -374,12 +393,15 @@ class ListMailboxesRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         descendants_of: _builtins.str = ...,
+        thread_counts: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts", "read_options", b"read_options", "thread_counts", b"thread_counts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "descendants_of", b"descendants_of", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts", "account_id", b"account_id", "descendants_of", b"descendants_of", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "thread_counts", b"thread_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__thread_counts: _TypeAlias = _typing.Literal["thread_counts"]  # noqa: Y015
+    _WhichOneofArgType__thread_counts: _TypeAlias = _typing.Literal["_thread_counts", b"_thread_counts"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__thread_counts) -> _WhichOneofReturnType__thread_counts | None: ...
 
 Global___ListMailboxesRequest: _TypeAlias = ListMailboxesRequest  # noqa: Y015
 
@@ -391,8 +413,11 @@ class ListMailboxesResponse(_message.Message):
     SERVED_FIELD_NUMBER: _builtins.int
     MAILBOXES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    THREADS_COUNTED_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     next_page_token: _builtins.str
+    threads_counted: _builtins.bool
+    """Whether total_threads and unread_threads are set."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -404,10 +429,11 @@ class ListMailboxesResponse(_message.Message):
         served: _common_pb2.Served | None = ...,
         mailboxes: _abc.Iterable[Global___Mailbox] | None = ...,
         next_page_token: _builtins.str = ...,
+        threads_counted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mailboxes", b"mailboxes", "next_page_token", b"next_page_token", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mailboxes", b"mailboxes", "next_page_token", b"next_page_token", "served", b"served", "state", b"state", "threads_counted", b"threads_counted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -86,8 +86,7 @@ class MailboxServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListMailboxes(self, request, context):
-        """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
-        BAD_PAGE_TOKEN.
+        """Lists all mailboxes, oldest first, with their counts. Errors: BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

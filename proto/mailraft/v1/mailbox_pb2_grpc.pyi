@@ -39,9 +39,7 @@ class MailboxServiceStub:
     GetMailbox: _grpc.UnaryUnaryMultiCallable[_mailbox_pb2.GetMailboxRequest, _mailbox_pb2.GetMailboxResponse]
     """Returns a mailbox by its ID, role or path. Errors: MAILBOX_NOT_FOUND."""
     ListMailboxes: _grpc.UnaryUnaryMultiCallable[_mailbox_pb2.ListMailboxesRequest, _mailbox_pb2.ListMailboxesResponse]
-    """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
-    BAD_PAGE_TOKEN.
-    """
+    """Lists all mailboxes, oldest first, with their counts. Errors: BAD_PAGE_TOKEN."""
     ListDeletedMailboxes: _grpc.UnaryUnaryMultiCallable[_mailbox_pb2.ListDeletedMailboxesRequest, _mailbox_pb2.ListDeletedMailboxesResponse]
     """Lists the mailboxes that were deleted at feature level 5 or higher and whose undelete window
     has not ended, in the order of their creation. To restore one, create a mailbox and undelete
@@ -70,9 +68,7 @@ class MailboxServiceAsyncStub(MailboxServiceStub):
     GetMailbox: _aio.UnaryUnaryMultiCallable[_mailbox_pb2.GetMailboxRequest, _mailbox_pb2.GetMailboxResponse]  # type: ignore[assignment]
     """Returns a mailbox by its ID, role or path. Errors: MAILBOX_NOT_FOUND."""
     ListMailboxes: _aio.UnaryUnaryMultiCallable[_mailbox_pb2.ListMailboxesRequest, _mailbox_pb2.ListMailboxesResponse]  # type: ignore[assignment]
-    """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
-    BAD_PAGE_TOKEN.
-    """
+    """Lists all mailboxes, oldest first, with their counts. Errors: BAD_PAGE_TOKEN."""
     ListDeletedMailboxes: _aio.UnaryUnaryMultiCallable[_mailbox_pb2.ListDeletedMailboxesRequest, _mailbox_pb2.ListDeletedMailboxesResponse]  # type: ignore[assignment]
     """Lists the mailboxes that were deleted at feature level 5 or higher and whose undelete window
     has not ended, in the order of their creation. To restore one, create a mailbox and undelete
@@ -116,9 +112,7 @@ class MailboxServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _mailbox_pb2.ListMailboxesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_mailbox_pb2.ListMailboxesResponse, _abc.Awaitable[_mailbox_pb2.ListMailboxesResponse]]:
-        """Lists all mailboxes, oldest first. Their counts are included at no extra cost. Errors:
-        BAD_PAGE_TOKEN.
-        """
+        """Lists all mailboxes, oldest first, with their counts. Errors: BAD_PAGE_TOKEN."""
 
     @_abc_1.abstractmethod
     def ListDeletedMailboxes(

@@ -159,8 +159,7 @@ class MessageFilter(_message.Message):
     """Message.modseq is at least this value (MODSEQ, RFC 7162 section 3.1.5)."""
     all_in_thread_have_keyword: _builtins.str
     """All, some or none of the messages in the thread, including this one, have this keyword (RFC
-    8621 section 4.4.1). Allowed only in SearchMessages. If the threads of one page have more
-    than 10,000 messages in total, the call fails with FILTER_UNSUPPORTED.
+    8621 section 4.4.1). Not allowed in ListMessages.
     """
     some_in_thread_have_keyword: _builtins.str
     none_in_thread_have_keyword: _builtins.str
@@ -189,7 +188,7 @@ class MessageFilter(_message.Message):
     @_builtins.property
     def header(self) -> Global___HeaderMatch:
         """Matching body text, or header fields that are missing or truncated in Derived, reads the
-        message's bytes and is allowed only in SearchMessages.
+        message's bytes and is not allowed in ListMessages.
         """
 
     @_builtins.property
@@ -395,6 +394,8 @@ Global___SortKey: _TypeAlias = SortKey  # noqa: Y015
 class SearchMessagesRequest(_message.Message):
     """Searches an account or one mailbox by scanning its messages. The work per page is limited, so a
     page may be short or empty and still have a next_page_token. Continue until the token is empty.
+    For full pages with positions and a total, call QueryMessages. A search that sorts more than
+    10,000 messages or meets a long thread builds the same list as QueryMessages, at the same cost.
 
     Messages may be added, removed, moved or linked to other mailboxes between pages. A message that
     matches during the entire search, and stays in the searched mailbox if there is one, is returned
@@ -427,11 +428,7 @@ class SearchMessagesRequest(_message.Message):
     page_token: _builtins.str
     view: _message_pb2.MessageView.ValueType
     collapse_threads: _builtins.bool
-    """Returns only the first match of each thread in the sort order (RFC 8621 section 4.4.3). The
-    threads of a page's matches are read, up to 10,000 messages in total. If the filter needs
-    message bytes, the messages that precede a match in its thread are also read, up to 100
-    messages and 4 MiB. Beyond these limits the call fails with FILTER_UNSUPPORTED.
-    """
+    """Returns only the first match of each thread in the sort order (RFC 8621 section 4.4.3)."""
     uids_only: _builtins.bool
     """Returns uid_ranges instead of messages. It requires mailbox_id, and ascending UID as the only
     sort key. One response then combines as many pages as can be read in half a second, each at its
@@ -454,7 +451,7 @@ class SearchMessagesRequest(_message.Message):
         """At most 4 sort keys. If empty, messages are sorted by received time, newest first. Ties are in
         the order in which the messages were stored, which is reversed if descending received time is
         the only key. In a single mailbox with that as the only key, ties are ordered by UID instead.
-        An order that the server cannot page through in bounded memory fails with FILTER_UNSUPPORTED.
+        Text is compared by its first 128 bytes, divided by the number of keys.
         """
 
     def __init__(

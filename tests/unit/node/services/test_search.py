@@ -253,12 +253,13 @@ async def test_a_page_has_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
         assert [len(page.messages) for page in responses] == [0, 0, 1]
         assert all(page.examined_messages <= 2 for page in responses)
         assert names[responses[-1].messages[0].id] == "lists"
-        monkeypatch.setattr(search, "SORTED_MAX", 4)
         by_size = search_pb2.SortKey(property=search_pb2.SORT_PROPERTY_SIZE)
-        error = await expect_error(
-            calls.messages.SearchMessages(Request(account_id=ALICE, sort=[by_size]))
-        )
-        assert isinstance(error, errors.FilterUnsupportedError)
+        request = Request(account_id=ALICE, sort=[by_size], page_size=2)
+        expected = await search_names(calls, request, names)
+        monkeypatch.setattr(search, "SORTED_MAX", 4)
+        request.page_token = ""
+        assert (await calls.messages.SearchMessages(request)).examined_messages == 2
+        assert await search_names(calls, request, names) == expected
 
 
 async def test_a_listing_with_a_filter(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -371,10 +372,8 @@ async def test_keywords_of_the_whole_thread(
                 condition
             )
         monkeypatch.setattr(threads, "READ_MAX", 1)
-        error = await expect_error(
-            calls.messages.SearchMessages(Request(account_id=ALICE, filter=unseen))
-        )
-        assert isinstance(error, errors.FilterUnsupportedError)
+        request = Request(account_id=ALICE, mailbox_id=inbox, filter=unseen, sort=sort)
+        assert sorted(await search_names(calls, request, names)) == ["lists", "photos", "reply"]
 
 
 @pytest.mark.parametrize(

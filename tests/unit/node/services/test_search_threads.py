@@ -124,7 +124,7 @@ async def test_a_thread_shows_its_first_match(page_size: int) -> None:
 
 
 async def test_collapsing_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A collapsed search fails if it must read too much, and its tokens require collapsing."""
+    """A collapsed search that must read too much uses a list, and its tokens require collapsing."""
     async with start_fake_node() as (_, calls):
         names, _, _ = await create_sample_threads(calls)
         apple, tart = text(BODY, "apple"), text(BODY, "tart")
@@ -134,13 +134,11 @@ async def test_collapsing_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
             patch.setattr(search_service, "TEXTS_MAX", 1)
             assert (await search_names(calls, names, request))[0] == "a0 b0"
             request = Request(account_id=ALICE, filter=tart, collapse_threads=True)
-            error = await expect_error(fetch_all_pages(calls.messages.SearchMessages, request))
-            assert isinstance(error, errors.FilterUnsupportedError)
+            assert (await search_names(calls, names, request))[0] == "a2"
         assert (await search_names(calls, names, request))[0] == "a2"
         with monkeypatch.context() as patch:
             patch.setattr(threads, "READ_MAX", 2)
-            error = await expect_error(calls.messages.SearchMessages(request))
-            assert isinstance(error, errors.FilterUnsupportedError)
+            assert (await search_names(calls, names, request))[0] == "a2"
         request = Request(account_id=ALICE, page_size=1, collapse_threads=True)
         first = await calls.messages.SearchMessages(request)
         other = Request(account_id=ALICE, page_size=1, page_token=first.next_page_token)

@@ -1,0 +1,203 @@
+"""Keeps the table, the lists and the thread counts of one account in step with its replica."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import TypeVar
+
+import numpy as np
+
+from mailraft.internal.v1 import record_pb2
+from mailraft.node.engine import keys
+from mailraft.node.mailstore.queries import changes, deleted_mailboxes
+from mailraft.node.query_index.result_list import ListDefinition, ResultList
+from mailraft.node.query_index.steps import Steps, run_in_thread, wait_for
+from mailraft.node.query_index.table import ROW, Column, MessageTable, Rows
+from mailraft.node.query_index.threads import ThreadCounts
+from mailraft.node.search_index.history import PinnedAccount
+from mailraft.v1 import common_pb2
+
+# One update reads about this many changes and new messages. Other calls can run between updates.
+UPDATE_ROWS = 4_096
+# An operation on a larger table could delay the event loop, and so runs on a worker thread.
+INLINE_ROWS_MAX = 8_192
+LISTS_MAX = 32
+_CHUNK_ROWS = 64
+_OVERHEAD_BYTES = 4_096
+
+_Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class TableProgress:
+    """The part of an account's history that a table reflects. It is a history.HistoryMark."""
+
+    origin: int = 0
+    modseq: int = 0
+    change_hash: int = 0
+    scanned_end: int = 0  # The messages from this number on have not been read yet.
+
+
+class AccountIndex:
+    """The query index of one account. Hold `lock` while any of its generators runs."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        # The running calls by the list that they need, which must not be evicted.
+        self.users: Counter[ListDefinition | None] = Counter()
+        self.charged_bytes = 0  # The size with which the index counts toward the node's limit.
+        self.reset(MessageTable(), TableProgress())
+
+    def reset(self, table: MessageTable, progress: TableProgress) -> None:
+        self.table, self.progress = table, progress
+        self.lists: OrderedDict[ListDefinition, ResultList] = OrderedDict()
+        self._counts: ThreadCounts | None = None
+        self._cleared: deleted_mailboxes.ClearingMailboxes = frozenset()
+
+    @property
+    def size_bytes(self) -> int:
+        lists_bytes = sum(each.size_bytes for each in self.lists.values())
+        return _OVERHEAD_BYTES + self.table.size_bytes + lists_bytes
+
+    def trim(self, max_bytes: int) -> None:
+        """Drop the least recently used lists while there are too many, or they are too large."""
+        for definition in [each for each in self.lists if each not in self.users]:
+            if len(self.lists) <= LISTS_MAX and self.size_bytes <= max_bytes:
+                return
+            del self.lists[definition]
+
+    def compute(self, function: Callable[[], _Result], passes: int = 1) -> Steps[_Result]:
+        """Call a function that may make some passes over the table, without delaying the loop."""
+
+        def run() -> _Result:
+            try:
+                return function()
+            except BaseException:  # For example, a lack of memory may have left half of an update.
+                self.reset(MessageTable(), TableProgress())
+                raise
+
+        if len(self.table) * passes <= INLINE_ROWS_MAX:
+            return run()
+        return (yield from wait_for(lambda: run_in_thread(run)))
+
+    def open_list(self, definition: ListDefinition) -> Steps[ResultList]:
+        if definition not in self.lists:
+            created = yield from self.compute(lambda: ResultList(self.table, definition))
+            self.lists[definition] = created
+        self.lists.move_to_end(definition)
+        return self.lists[definition]
+
+    def count_threads(self, account: PinnedAccount) -> Steps[ThreadCounts]:
+        """Return the thread counts of all mailboxes. The table must be up to date."""
+        role = keys.mailbox_role(account.prefix, common_pb2.MAILBOX_ROLE_TRASH)
+        trash = int.from_bytes(account.view.get(role) or b"")
+
+        def count() -> ThreadCounts:
+            self._counts = ThreadCounts(trash)
+            self._counts.add(self.table, np.arange(len(self.table)))
+            return self._counts
+
+        if self._counts is not None and self._counts.trash == trash:
+            return self._counts
+        return (yield from self.compute(count))
+
+    def update(self, account: PinnedAccount, should_pause: Callable[[], bool]) -> Steps[bool]:
+        """Read the next changes and new messages, and return whether the table is up to date.
+
+        A row can be newer than `progress`, which is harmless because it is then read again.
+        """
+        if not account.continues(self.progress):
+            self.reset(MessageTable(), TableProgress())
+            account.mark_current(self.progress)
+        record, progress = account.record, replace(self.progress)
+        cleared = deleted_mailboxes.find_clearing_mailboxes(account.view, account.prefix, record)
+        if not cleared <= self._cleared:
+            yield from self.compute(lambda: self._hide_mailboxes(cleared))
+        target = record.modseq, record.next_message
+        if (progress.modseq, progress.scanned_end) == target:
+            return True
+        entries, expunged = [], []
+        for number, stored in _read_messages(account, progress):
+            if stored and (message := deleted_mailboxes.decode_visible_message(stored, cleared)):
+                entries.append(self.table.encode(message))
+            else:
+                expunged.append(number)
+            if should_pause():
+                yield None
+        is_current = (progress.modseq, progress.scanned_end) == target
+
+        def store() -> None:
+            layout = self.table.layout
+            changed = self._store(np.array(entries, ROW), expunged)
+            if is_current:
+                self.table.compact(record.used_messages)
+            if self.table.layout != layout:
+                self.lists.clear()
+            self._mark_changed(changed)
+            self.progress = progress
+
+        if entries or expunged:
+            yield from self.compute(store)
+        self.progress = progress
+        return is_current
+
+    def _store(self, entries: Column, expunged: list[int]) -> Rows:
+        table, counts = self.table, self._counts
+        gone = table.find_rows(expunged)
+        threads = np.concatenate([entries["thread"], table["thread"][gone]])
+        if counts is not None:
+            counts.add(table, table.find_members(threads), -1)
+        table["label"][gone] = 0
+        stored = table.store(entries)
+        if counts is not None:
+            counts.add(table, table.find_members(threads))
+        return np.concatenate([stored, gone])
+
+    def _hide_mailboxes(self, cleared: deleted_mailboxes.ClearingMailboxes) -> None:
+        """Hide the messages of deleted mailboxes, which the change log reports only later."""
+        self._mark_changed(self.table.remove_mailboxes(cleared))
+        self._cleared, self._counts = cleared, None
+
+    def _mark_changed(self, rows: Rows) -> None:
+        for each in self.lists.values():
+            each.mark_changed(rows)
+
+
+def _read_messages(
+    account: PinnedAccount, progress: TableProgress
+) -> Iterator[tuple[int, bytes | None]]:
+    """Yield the numbers and records of changed and then of new messages, and advance `progress`."""
+    view, prefix = account.view, account.prefix
+    for number in _read_changed_numbers(account, progress):
+        yield number, view.get(keys.message_record(prefix, number))
+    end, remaining = account.record.next_message, UPDATE_ROWS
+    while remaining and progress.scanned_end < end:
+        bounds = keys.message_record(prefix, progress.scanned_end), keys.message_record(prefix, end)
+        count = min(remaining, _CHUNK_ROWS)
+        rows = islice(view.scan(*bounds), count)
+        chunk = [(keys.parse_message_number(key), stored) for key, stored in rows]
+        del rows  # No iterator of the store may stay open while the caller pauses.
+        yield from chunk
+        remaining -= count
+        progress.scanned_end = chunk[-1][0] + 1 if len(chunk) == count else end
+
+
+def _read_changed_numbers(account: PinnedAccount, progress: TableProgress) -> list[int]:
+    numbers: set[int] = set()
+    since, scanned = changes.ChangePosition(progress.modseq), 0
+    records = changes.scan_records(account.view, account.prefix, since, account.record.modseq)
+    for modseq, record in records:
+        numbers.update(
+            each.number
+            for each in record.changes
+            if each.object == record_pb2.OBJECT_KIND_MESSAGE and each.number < progress.scanned_end
+        )
+        progress.modseq, scanned = modseq, scanned + len(record.changes)
+        if scanned >= UPDATE_ROWS:
+            break
+    progress.change_hash = account.hash_change(progress.modseq)
+    return sorted(numbers)

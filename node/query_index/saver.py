@@ -1,0 +1,144 @@
+"""Keeps a recent file of the message table of every large account, in the background.
+
+Each replica does this for itself, so the first query is fast after a restart and after a failover.
+The accounts are found by a slow scan, which costs deliveries nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from mailraft.node.common.interfaces import GroupId
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.queries import queries
+from mailraft.node.query_index import cache
+from mailraft.node.query_index.account_index import AccountIndex
+from mailraft.node.query_index.steps import run_in_thread
+from mailraft.node.query_index.table_files import TableFiles
+from mailraft.node.replica.shard import Replica
+from mailraft.wire import errors
+
+log = logging.getLogger(__name__)
+
+TABLES_DIRECTORY = "query-index"
+ROUND_INTERVAL_S, RETRY_S = 15.0, 300.0
+# The shares of the event loop's time for finding the large accounts, and for reading them.
+SCAN_SHARE, READ_SHARE = 0.005, 0.2
+SLICE_S = 0.003
+# A file is replaced when it lacks this many messages or changes, or any change and is this old.
+BEHIND_MAX, AGE_MAX_S = 10_000, 86_400.0
+_SCANNED_ACCOUNTS = 100
+
+
+class TableSaver:
+    """Writes and deletes a node's table files. No file is kept while `is_disk_full` holds."""
+
+    def __init__(
+        self,
+        indexes: cache.QueryCache,
+        files: TableFiles,
+        replicas: Callable[[], Iterable[Replica]],
+        is_disk_full: Callable[[], bool],
+    ) -> None:
+        self._cache, self._files = indexes, files
+        self._replicas, self._is_disk_full = replicas, is_disk_full
+        # The applied index at which each shard was last scanned, and its large accounts.
+        self._scanned: dict[GroupId, tuple[int, list[bytes]]] = {}
+
+    async def run(self) -> None:
+        """Maintain the files until the task is cancelled."""
+        while True:
+            await asyncio.sleep(ROUND_INTERVAL_S)
+            try:
+                await self.run_round()
+            except errors.OverloadedError:
+                continue
+            except Exception as error:  # noqa: BLE001 - queries work without the files
+                log.warning("cannot save the query index; retrying in %d s: %r", RETRY_S, error)
+                await asyncio.sleep(RETRY_S)
+
+    async def run_round(self) -> None:
+        """Save the outdated tables of the shards that have changed, and delete obsolete files."""
+        scanned = {}
+        for replica in [] if self._is_disk_full() else list(self._replicas()):
+            applied_index, prefixes = self._scanned.get(replica.group, (0, []))
+            if applied_index != replica.applied_index:
+                applied_index = replica.applied_index
+                prefixes = await _find_large_accounts(replica)
+                for prefix in prefixes:
+                    await self._save_if_due(replica, prefix)
+            scanned[replica.group] = applied_index, prefixes
+        if scanned != self._scanned or not scanned:
+            kept = [prefix for _, prefixes in scanned.values() for prefix in prefixes]
+            await run_in_thread(partial(self._files.delete_others, kept))
+        self._scanned = scanned
+
+    async def _save_if_due(self, replica: Replica, prefix: bytes) -> None:
+        saved, saved_s = await run_in_thread(partial(self._files.read_progress, prefix))
+        account = (
+            None if replica.stopped else self._cache.read_account(replica, replica.view, prefix)
+        )
+        if account is None or self._is_disk_full():
+            return
+        record = account.record
+        behind = max(record.modseq - saved.modseq, record.next_message - saved.scanned_end)
+        allowed = BEHIND_MAX if time.time() < saved_s + AGE_MAX_S else 1
+        if account.continues(saved) and behind < allowed:
+            await asyncio.sleep(SLICE_S)
+            return
+        was_cached = prefix in self._cache
+        with self._cache.use(prefix, 0) as index:
+            busy_s = await self._update_and_save(replica, prefix, index)
+            while busy_s is not None:
+                # The index is not locked during the pause, so a query can continue at full speed.
+                await asyncio.sleep(busy_s / READ_SHARE - busy_s)
+                busy_s = await self._update_and_save(replica, prefix, index)
+        if not (was_cached or index.lists):
+            self._cache.discard(prefix)
+
+    async def _update_and_save(
+        self, replica: Replica, prefix: bytes, index: AccountIndex
+    ) -> float | None:
+        """Do one update and return its CPU time, or save the finished table and return None."""
+        async with self._cache.lock(index):
+            if replica.stopped:
+                return None
+            account = self._cache.read_account(replica, replica.view.pin(), prefix)
+            if account is None:
+                return None
+            busy_s = until_s = 0.0
+            work = self._cache.update(index, account, lambda: time.monotonic() > until_s)
+            try:
+                while True:
+                    start_cpu_s, until_s = time.thread_time(), time.monotonic() + SLICE_S
+                    awaited = next(work)
+                    busy_s += time.thread_time() - start_cpu_s
+                    await (awaited or asyncio.sleep(0))
+            except StopIteration as finished:
+                if not finished.value:
+                    return busy_s
+            finally:  # A pinned view would keep the store from closing.
+                work.close()
+                del account
+            await run_in_thread(partial(self._files.save, prefix, index.table, index.progress))
+            return None
+
+
+async def _find_large_accounts(replica: Replica) -> list[bytes]:
+    prefixes, after = [], ""
+    while not replica.stopped:
+        start_cpu_s = time.thread_time()
+        accounts, after = queries.list_accounts(replica.view, after, _SCANNED_ACCOUNTS)
+        prefixes += [
+            account_key_prefix(name)
+            for name, record in accounts
+            if record.used_messages >= cache.LARGE_ACCOUNT_MESSAGES
+        ]
+        await asyncio.sleep((time.thread_time() - start_cpu_s) / SCAN_SHARE)
+        if not after:
+            break
+    return prefixes

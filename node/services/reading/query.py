@@ -1,0 +1,226 @@
+"""The handlers of QueryService (RFC 8620 sections 5.5 and 5.6)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+import numpy as np
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+from mailraft.internal.v1 import record_pb2
+from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.queries.search import check_sort
+from mailraft.node.mailstore.queries.threads import ThreadReader
+from mailraft.node.query_index import list_changes, threads
+from mailraft.node.query_index.result_list import ListDefinition, ResultList
+from mailraft.node.query_index.steps import Steps
+from mailraft.node.query_index.table import Rows, find_sender
+from mailraft.node.query_index.table_filter import parse_numbers
+from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services.base import HandlerCall, ResponseBudget
+from mailraft.node.services.reading import search
+from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
+from mailraft.node.services.time_slicing import ReadScheduler
+from mailraft.node.services.watching.changes import with_min_state
+from mailraft.v1 import common_pb2, message_pb2
+from mailraft.v1 import query_pb2 as pb
+from mailraft.wire import errors, limits, tokens
+
+LIMIT_DEFAULT = 50
+CHANGES_MAX = 2_000
+_CHUNK_ROWS = 25
+
+_Request = pb.QueryMessagesRequest | pb.ListQueryChangesRequest
+
+
+class QueryHandler:
+    def __init__(self, scheduler: ReadScheduler, runner: QueryRunner) -> None:
+        self._scheduler, self._runner = scheduler, runner
+
+    async def QueryMessages(
+        self, request: pb.QueryMessagesRequest, call: HandlerCall
+    ) -> pb.QueryMessagesResponse:
+        snapshot = await self._read_account(request, call)
+        definition, read = _define_list(snapshot.view, request), partial(_read_page, request)
+        return await self._runner.read_list(request.account_id, snapshot, definition, read, call)
+
+    async def ListQueryChanges(
+        self, request: pb.ListQueryChangesRequest, call: HandlerCall
+    ) -> pb.ListQueryChangesResponse:
+        since = validate.parse_state(request.since_state, "since_state")
+        if since.position:
+            raise validate.bad_field_error(
+                "since_state", "must be a state from QueryMessages or ListQueryChanges"
+            )
+        min_state = with_min_state(request.read_options, since).min_state
+        snapshot = await self._read_account(request, call, min_state)
+        definition = _define_list(snapshot.view, request)
+        read = partial(_read_changes, request, since.modseq)
+        return await self._runner.read_list(request.account_id, snapshot, definition, read, call)
+
+    async def _read_account(
+        self, request: _Request, call: HandlerCall, min_state: str = ""
+    ) -> read_levels.AccountReadView:
+        validate.check_account_id(request.account_id)
+        validate.resolve_view(request.view)
+        await self._scheduler.wait_for_slice(call)
+        return await read_levels.read_account(
+            request.account_id, request.read_options, call, min_state=min_state
+        )
+
+
+def _define_list(view: View, request: _Request) -> ListDefinition:
+    """Validate the query of a request, and return the definition of its list."""
+    account_id, query = request.account_id, request.query
+    record, sort = _find_mailbox(view, request), search.parse_sort(query.sort)
+    named = record.mailbox if record is not None else 0
+    message_filter = query.filter if query.HasField("filter") else None
+    search.compile_filter(view, account_id, named, message_filter, ThreadReader(view, account_id))
+    mailbox = named or search.find_required_mailbox(view, account_id, message_filter)
+    check_sort(sort, mailbox)
+    serialized = query.filter.SerializeToString(deterministic=True)
+    return ListDefinition(mailbox, named, serialized, tuple(sort), query.collapse_threads)
+
+
+def _find_mailbox(view: View, request: _Request) -> record_pb2.MailboxRecord | None:
+    query = request.query
+    if query.HasField("mailbox_role"):
+        role = validate.check_role(query.mailbox_role, "query.mailbox_role")
+        return queries.get_mailbox_by_role(view, request.account_id, role)
+    if query.HasField("mailbox_id"):
+        number = validate.parse_mailbox_id(query.mailbox_id)
+        return queries.get_mailbox(view, request.account_id, number)
+    return None
+
+
+def _confirm_mailbox(
+    request: _Request, turn: QueryTurn, results: ResultList
+) -> record_pb2.MailboxRecord | None:
+    """Return the mailbox of a request, which may have changed while the list was built."""
+    record = _find_mailbox(turn.view, request)
+    if record is not None and record.mailbox != results.definition.named_mailbox:
+        raise errors.OverloadedError("the role moved to another mailbox during the call; retry")
+    return record
+
+
+def _read_page(
+    request: pb.QueryMessagesRequest, turn: QueryTurn, results: ResultList
+) -> Steps[pb.QueryMessagesResponse]:
+    _confirm_mailbox(request, turn, results)
+    total = len(results.order)
+    start = request.position + (total if request.position < 0 else 0)
+    if request.anchor:
+        found = yield from turn.index.compute(partial(_locate_anchor, results, request.anchor))
+        if not len(found):
+            raise errors.MessageNotFoundError(
+                "the anchor is not in the list; use another anchor, or a position"
+            )
+        start = int(found[0]) + request.anchor_offset
+    start = max(0, start)
+    limit = min(request.limit, limits.PAGE_SIZE_MAX) if request.HasField("limit") else LIMIT_DEFAULT
+    snapshot, positions = turn.snapshot, np.arange(start, min(start + limit, total))
+    response = pb.QueryMessagesResponse(
+        state=snapshot.state, served=snapshot.served, position=start, total=total, limit=limit
+    )
+    yield from _add_rows(request, turn, results, positions, response.rows)
+    if len(response.rows) < len(positions):
+        response.limit = len(response.rows)
+    return response
+
+
+def _locate_anchor(results: ResultList, anchor: str) -> Rows:
+    """Return the position of a message or thread as an array of at most one item."""
+    table, thread = results.table, parse_numbers(tokens.parse_thread_id, [anchor])
+    if thread and results.definition.collapse:
+        rows = table.find_members(thread)
+    else:
+        rows = table.find_rows(parse_numbers(tokens.parse_message_id, [anchor]))
+    return results.locate(rows[results.listed[rows]])
+
+
+def _read_changes(
+    request: pb.ListQueryChangesRequest, since: int, turn: QueryTurn, results: ResultList
+) -> Steps[pb.ListQueryChangesResponse]:
+    record = _confirm_mailbox(request, turn, results)
+    is_role_movable = request.query.mailbox_role not in (0, common_pb2.MAILBOX_ROLE_INBOX)
+    if record is not None and is_role_movable and record.object_modseq > since:
+        raise errors.StateTooOldError(
+            "another mailbox may have had this role at that state; call QueryMessages instead"
+        )
+    turn.view.pin()
+    changed = yield from list_changes.read_changed_messages(
+        turn.account, since, results.definition.mailbox, turn.should_pause
+    )
+    removed, added = yield from turn.index.compute(partial(list_changes.compare, results, changed))
+    changes_max = validate.resolve_page_size(request.max_changes, CHANGES_MAX, CHANGES_MAX)
+    if len(removed) + len(added) <= changes_max:
+        response = pb.ListQueryChangesResponse(
+            state=turn.snapshot.state,
+            served=turn.snapshot.served,
+            removed_ids=map(tokens.format_message_id, removed.tolist()),
+            total=len(results.order),
+        )
+        yield from _add_rows(request, turn, results, added, response.added)
+        if len(response.added) == len(added):
+            return response
+    raise errors.LimitReachedError(
+        f"the list has {len(removed) + len(added)} changes, which exceed max_changes or the size "
+        "of a response; call QueryMessages instead",
+        metadata={"limit": "max_changes", "max": str(changes_max)},
+    )
+
+
+def _add_rows(
+    request: _Request,
+    turn: QueryTurn,
+    results: ResultList,
+    positions: Rows,
+    into: RepeatedCompositeFieldContainer[pb.QueryRow],
+) -> Steps[None]:
+    """Add the rows at some positions of a list to a response, as far as they fit."""
+    table, rows = results.table, results.order[positions]
+    totals: dict[int, threads.ThreadTotals] = {}
+    if results.definition.collapse and len(rows):
+        summarize = partial(threads.summarize, table, table["thread"][rows], results.matches)
+        totals = yield from turn.index.compute(summarize)
+    converter = convert.MessageConverter(turn.view, turn.account_id, request.view or convert.FULL)
+    budget = ResponseBudget()
+    for start in range(0, len(rows), _CHUNK_ROWS):
+        if turn.should_pause():
+            yield None
+        chunk = slice(start, start + _CHUNK_ROWS)
+        numbers = table["number"][rows[chunk]].tolist()
+        needed = set(numbers)
+        for thread in table["thread"][rows[chunk]].tolist() if totals else ():
+            needed.update([totals[thread].newest], totals[thread].sender_messages)
+        records = {each.message: each for each in turn.read_records(sorted(needed))}
+        for position, number in zip(positions[chunk].tolist(), numbers, strict=True):
+            row = into.add(position=position, message=converter.to_proto(records[number]))
+            if totals:
+                row.thread.id = row.message.thread_id
+                _fill_summary(row.thread, totals[records[number].thread], records)
+            if not budget.take(row.ByteSize()):
+                del into[-1]
+                return
+
+
+def _fill_summary(
+    summary: pb.ThreadSummary,
+    totals: threads.ThreadTotals,
+    records: Mapping[int, record_pb2.MessageRecord],
+) -> None:
+    summary.total_messages, summary.unread_messages = totals.messages, totals.unread
+    summary.matching_messages = totals.matching
+    summary.matching_unread_messages = totals.matching_unread
+    summary.flagged, summary.has_attachment = totals.is_flagged, totals.has_attachment
+    summary.total_participants = totals.senders
+    newest = records[totals.newest]
+    summary.newest_message_id = tokens.format_message_id(newest.message)
+    summary.newest_time_ms = newest.internal_time_ms
+    summary.preview = message_pb2.Derived.FromString(newest.derived).preview
+    for number in totals.sender_messages:
+        sender = find_sender(message_pb2.Derived.FromString(records[number].derived))
+        if sender is not None:
+            summary.participants.append(sender)

@@ -1,0 +1,200 @@
+"""Brings the query index of an account up to date for a call, and then lets the call read it.
+
+The work is divided into turns, each of which locks the account and reads one state of it. Progress
+is kept between turns, so a long build neither blocks the account's other lists nor starts over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from copy import copy
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+from mailraft.internal.v1 import record_pb2
+from mailraft.node.mailstore.accounts.account_change import (
+    account_key_prefix,
+    account_not_found_error,
+)
+from mailraft.node.mailstore.queries import filters, queries
+from mailraft.node.mailstore.queries.text_conditions import TextFilter, TextVerdicts
+from mailraft.node.query_index import threads
+from mailraft.node.query_index.account_index import AccountIndex
+from mailraft.node.query_index.cache import QueryCache
+from mailraft.node.query_index.result_list import ListDefinition, ResultList
+from mailraft.node.query_index.steps import Steps, wait_for
+from mailraft.node.query_index.table import Rows
+from mailraft.node.search_index.history import PinnedAccount
+from mailraft.node.search_index.manager import SearchIndex
+from mailraft.node.services import convert
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.read_levels import AccountReadView
+from mailraft.node.services.reading.text_matcher import TextMatcher
+from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
+from mailraft.wire import errors
+
+# A turn decides at most this many rows from their records, and ends after this time.
+TURN_ROWS, TURN_S = 16_384, 0.2
+_CHUNK_ROWS = 128
+
+_Result = TypeVar("_Result")
+
+
+@dataclass(frozen=True, slots=True)
+class QueryTurn:
+    """An account at one state, with its locked index. It stays valid while a generator pauses."""
+
+    account_id: str
+    snapshot: AccountReadView
+    view: PinnableView
+    account: PinnedAccount
+    index: AccountIndex
+    should_pause: Callable[[], bool]
+
+    def read_records(self, numbers: Sequence[int]) -> list[record_pb2.MessageRecord]:
+        """Return the records of messages that are in the index."""
+        records, missing = queries.get_messages(self.view, self.account_id, numbers)
+        assert not missing, "the query index lists a missing message"
+        return records
+
+
+class QueryRunner:
+    """Runs the calls of a node that need the query index."""
+
+    def __init__(
+        self, scheduler: ReadScheduler, cache: QueryCache, search_index: SearchIndex | None
+    ) -> None:
+        self._scheduler, self.cache, self._search_index = scheduler, cache, search_index
+
+    async def read_list(
+        self,
+        account_id: str,
+        snapshot: AccountReadView,
+        definition: ListDefinition,
+        read: Callable[[QueryTurn, ResultList], Steps[_Result]],
+        call: HandlerCall,
+    ) -> _Result:
+        """Call `read` with a list that is at least as recent as `snapshot`."""
+
+        def refresh_and_read(turn: QueryTurn) -> Steps[_Result | None]:
+            results = yield from turn.index.open_list(definition)
+            if not results.is_current:
+                undecided = yield from turn.index.compute(results.refresh, 1 + results.conditions)
+                if len(undecided):
+                    yield from self._decide(turn, results, undecided[:TURN_ROWS], call)
+                    yield from turn.index.compute(results.refresh)
+            return (yield from read(turn, results)) if results.is_current else None
+
+        return await self.read_table(account_id, snapshot, refresh_and_read, call, definition)
+
+    async def read_table(
+        self,
+        account_id: str,
+        snapshot: AccountReadView,
+        read: Callable[[QueryTurn], Steps[_Result | None]],
+        call: HandlerCall,
+        definition: ListDefinition | None = None,
+    ) -> _Result:
+        """Call `read` in each turn in which the table is up to date, until it returns a result."""
+
+        def update_and_read(turn: QueryTurn) -> Steps[_Result | None]:
+            is_current = yield from self.cache.update(turn.index, turn.account, turn.should_pause)
+            return (yield from read(turn)) if is_current else None
+
+        prefix, messages = account_key_prefix(account_id), snapshot.account.used_messages
+        try:
+            with self.cache.use(prefix, messages, definition) as index:
+                async with asyncio.timeout(call.deadline_s - call.node.now_s()):
+                    while True:
+                        async with self.cache.lock(index):
+                            with closing(PinnableView(snapshot.replica.view)) as view:
+                                turn = self._begin_turn(account_id, snapshot, view, index)
+                                with closing(update_and_read(turn)) as work:
+                                    result = await self._scheduler.run(work, view, call)
+                        if result is not None:
+                            return result
+                        await asyncio.sleep(0)
+                        await self._scheduler.wait_for_slice(call)
+        except (TimeoutError, errors.DeadlineExceededError):
+            raise errors.DeadlineExceededError(
+                "the result is still being computed; repeat the call, which continues the work, "
+                "or set a longer deadline"
+            ) from None
+
+    def _begin_turn(
+        self, account_id: str, first: AccountReadView, view: PinnableView, index: AccountIndex
+    ) -> QueryTurn:
+        replica = first.replica
+        if replica.stopped:
+            raise replica.lagging_error("the replica is not running")
+        account = self.cache.read_account(replica, view, account_key_prefix(account_id))
+        # The call was admitted for one incarnation, and must not see the mail of its successor.
+        if account is None or _get_incarnation(account.record) != _get_incarnation(first.account):
+            raise account_not_found_error()
+        served, state = copy(first.served), convert.to_state_token(account.record)
+        served.index = replica.applied_index
+        snapshot = first._replace(view=view, state=state, served=served, account=account.record)
+        should_pause = self._scheduler.is_slice_expired
+        return QueryTurn(account_id, snapshot, view, account, index, should_pause)
+
+    def _decide(
+        self, turn: QueryTurn, results: ResultList, rows: Rows, call: HandlerCall
+    ) -> Steps[None]:
+        """Decide as many of some rows as the turn has time for, from their records and text."""
+        text_filter = TextFilter(results.filter, TextVerdicts())
+        test = yield from _compile_filter(turn, results, rows, text_filter.verdicts)
+        replica, lookup = turn.snapshot.replica, None
+        if self._search_index is not None and text_filter.conditions:
+            arguments = replica, turn.view, turn.account_id, text_filter, TURN_S
+            lookup = yield from wait_for(partial(self._search_index.open_lookup, *arguments))
+        texts = TextMatcher(replica, turn.account_id, results.filter, test, None, call)
+        decided: list[int] = []
+        matches: dict[int, Any] = {}
+        until_s = time.monotonic() + TURN_S
+        for start in range(0, len(rows), _CHUNK_ROWS):
+            chunk = rows[start : start + _CHUNK_ROWS]
+            numbers = results.table["number"][chunk].tolist()
+            row_by_number = dict(zip(numbers, chunk.tolist(), strict=True))
+            if lookup is not None:
+                yield from lookup.decide(numbers)
+                _, possible = text_filter.select(set(numbers))
+                decided += [row_by_number.pop(each) for each in numbers if each not in possible]
+            for record in turn.read_records(list(row_by_number)):
+                candidate = filters.SearchCandidate(record)
+                if (verdict := test(candidate)) is None:
+                    verdict = yield from wait_for(partial(texts.matches, record))
+                decided.append(row_by_number[record.message])
+                if verdict:
+                    matches[decided[-1]] = results.keys.extract(candidate)
+                if turn.should_pause():
+                    yield None
+                if time.monotonic() > until_s:
+                    break
+            if time.monotonic() > until_s:
+                break
+        yield from turn.index.compute(partial(results.decide, decided, matches))
+
+
+def _compile_filter(
+    turn: QueryTurn, results: ResultList, rows: Rows, verdicts: TextVerdicts
+) -> Steps[filters.MessagePredicate]:
+    """Return the predicate of a list, with the keywords of the threads of some rows."""
+    if not results.definition.serialized_filter:
+        return lambda _: True
+    keywords: dict[int, threads.ThreadKeywords] = {}
+    if results.depends_on_threads:
+        collect = partial(threads.collect_keywords, results.table, results.table["thread"][rows])
+        keywords = yield from turn.index.compute(collect)
+    # The handler has already checked each UIDVALIDITY.
+    compiler = filters.FilterCompiler(
+        results.definition.named_mailbox, lambda *_: None, keywords.get, verdicts=verdicts
+    )
+    return compiler.compile(results.filter)
+
+
+def _get_incarnation(record: record_pb2.AccountRecord) -> tuple[int, int]:
+    return record.restore_epoch, record.creation_index

@@ -1,0 +1,103 @@
+"""Runs the model test of queries: `make query-model MINUTES=10 SEED=7`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import random
+import secrets
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import grpc
+import pytest
+from tests.sim.query_model.scenario import DEADLINE_S, QueryScenario
+
+from mailraft.client import AsyncClient
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.queries import search
+from mailraft.node.query_index import account_index, cache, result_list, saver, table
+from mailraft.node.services import time_slicing
+from mailraft.node.services.reading import query_runner
+from mailraft.node.services.reading import search as search_service
+from mailraft.node.services.reading.query_runner import QueryTurn
+from three_nodes import ThreeNodes
+
+ACCOUNT = "alice"
+ROUNDS, STEPS = 12, 12
+# With these values, a small account takes the paths of a large one.
+LOW_LIMITS = (
+    (account_index, "UPDATE_ROWS", 7),
+    (account_index, "INLINE_ROWS_MAX", 0),
+    (account_index, "LISTS_MAX", 6),
+    (table, "UNSORTED_ROWS_MAX", 5),
+    (table, "GARBAGE_MIN", -100),
+    (result_list, "SHORT_LIST_ROWS", -(10**6)),
+    (query_runner, "TURN_ROWS", 19),
+    (cache, "LARGE_ACCOUNT_MESSAGES", 1),
+    (saver, "BEHIND_MAX", 30),
+    (query_runner, "QueryTurn", lambda *fields: QueryTurn(*fields[:-1], should_pause=lambda: True)),
+    (search, "SORTED_MAX", 10),
+    (search_service, "THREAD_MEMBERS_MAX", 4),
+)
+
+
+async def run_scenario(directory: Path, seed: int, rounds: int, counts: Counter) -> None:
+    """Test a new account on three nodes, which save and evict their indexes between rounds."""
+    nodes, rng = ThreeNodes(directory, shards=1), random.Random(seed)
+    async with AsyncExitStack() as stack:
+        for number in (1, 2, 3):
+            await nodes.start(number)
+            stack.push_async_callback(nodes.stop, number)
+        addresses = [node.address for node in nodes.map.nodes]
+        client = AsyncClient(addresses, insecure=True, deadline_s=DEADLINE_S)
+        await stack.enter_async_context(client)
+        channels = [
+            await stack.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses
+        ]
+        await client.create_account(ACCOUNT)
+        scenario = QueryScenario(client, channels, ACCOUNT, seed, counts)
+        for _ in range(rounds):
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(time_slicing, "READ_SHARE", 1)
+                patch.setattr(time_slicing, "READ_SLICE_S", 0.1)
+                patch.setattr(saver, "SCAN_SHARE", 1)
+                for each in rng.sample(LOW_LIMITS, 7):
+                    patch.setattr(*each)
+                server = nodes.running[rng.randint(1, 3)]
+                await server.table_saver.run_round()
+                server.query_cache.discard(account_key_prefix(ACCOUNT))
+                await server.search_index.fill()
+                await scenario.run(STEPS)
+
+
+def main() -> int:
+    """Run scenarios with consecutive seeds until the time is up."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=1.0, help="0 runs one scenario")
+    parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9))
+    arguments = parser.parse_args()
+    logging.disable(logging.WARNING)
+    counts, seed = Counter(faults=0), arguments.seed
+    end_s = time.monotonic() + 60 * arguments.minutes
+    while seed == arguments.seed or time.monotonic() < end_s:
+        with tempfile.TemporaryDirectory(prefix="query-model-") as directory:
+            try:
+                asyncio.run(run_scenario(Path(directory), seed, ROUNDS, counts))
+            except Exception:  # noqa: BLE001  # A call that fails is a fault too.
+                counts["faults"] += 1
+                print(f"seed {seed}:\n{traceback.format_exc(-4)[:4000]}")
+        totals = ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
+        print(f"seeds {arguments.seed} to {seed}: {totals}", flush=True)
+        seed += 1
+    return int(bool(counts["faults"]))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
