@@ -190,6 +190,9 @@ class EtcdClient:
             "get": Workload(32, self._get),
             "lease": Workload(32, self._get),
             "stub-get": Workload(32, self._get),
+            "stub-fetch": Workload(32, self._get),
+            "batch-fetch": Workload(128, self._get),
+            "batch-deliver": Workload(128, self._deliver),
             "page": Workload(8, self._page),
         }
         self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)

@@ -20,7 +20,7 @@ import grpc.aio
 
 from bench.compare import message_source
 from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address, Fill, add_changes
-from bench.compare.plain_stubs import RejectedError, StubCaller
+from bench.compare.plain_stubs import BATCH, RejectedError, StubCaller
 from bench.compare.words import choose_words
 from bench.harness import Workload, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
@@ -28,6 +28,7 @@ from mailraft.v1 import search_pb2
 
 DEADLINE_S = 30.0
 BULK = 1_024
+BATCH_CALLS = 4  # These carry as many messages as etcd has single calls in flight.
 LARGE = "large"
 FLAGGED = "$flagged"
 
@@ -59,7 +60,10 @@ class MailraftClient:
             "page": Workload(8, self._page),
             "page-changing": add_changes(Workload(8, self._page), self._flag_large),
             "keywords": Workload(32, self._flag),
-            "stub-deliver": Workload(128, self._deliver_with_stubs),
+            "stub-deliver": Workload(128, partial(self._deliver_with_stubs, 1)),
+            "batch-deliver": Workload(BATCH_CALLS, partial(self._deliver_with_stubs, BATCH)),
+            "stub-fetch": Workload(32, self._fetch_with_stubs),
+            "batch-fetch": Workload(BATCH_CALLS, self._fetch_batch_with_stubs),
             "stub-get": Workload(32, self._get_with_stubs),
         }
         if lease := Consistency.__members__.get("LEASE"):  # Releases before 0.5.0 lack this level.
@@ -121,10 +125,10 @@ class MailraftClient:
         self._sent.append((account_name(mailbox), receipt.recipients[0].message_id, len(raw)))
         return 1
 
-    async def _deliver_with_stubs(self, _: int) -> int:
-        _, mailbox, raw = self._messages.next()
-        await self.stubs.deliver(account_name(mailbox), raw)
-        return 1
+    async def _deliver_with_stubs(self, count: int, _: int) -> int:
+        messages = [self._messages.next() for _ in range(count)]
+        await self.stubs.deliver((account_name(mailbox), raw) for _, mailbox, raw in messages)
+        return count
 
     async def _fan_out(self, _: int) -> int:
         _, mailbox, raw = self._messages.next()
@@ -147,6 +151,17 @@ class MailraftClient:
         account, message, size = random.choice(self._sent)
         assert len(await self.stubs.fetch_linearizable(account, message)) == size
         return 1
+
+    async def _fetch_with_stubs(self, _: int) -> int:
+        account, message, size = random.choice(self._sent)
+        assert len(await self.stubs.fetch(account, message)) == size
+        return 1
+
+    async def _fetch_batch_with_stubs(self, _: int) -> int:
+        chosen = random.choices(self._sent, k=BATCH)
+        bodies = await self.stubs.fetch_batch(each[:2] for each in chosen)
+        assert [len(each) for each in bodies] == [size for *_, size in chosen]
+        return BATCH
 
     @cached_property
     def _words(self) -> Iterator[str]:

@@ -1,21 +1,32 @@
 """A mailraft caller that uses only the generated gRPC stubs, as one in another language would.
 
-It sends one unary call per message to the router, without batching, compression or a cluster map.
+It sends single or batched unary calls to the router, without compression or a cluster map.
 This module also runs under other releases of mailraft, so it may use only released names.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import grpc.aio
 
 from mailraft.client.ids import request_ids
-from mailraft.v1 import blob_pb2, blob_pb2_grpc, common_pb2, delivery_pb2, message_service_pb2_grpc
+from mailraft.v1 import (
+    batch_pb2,
+    batch_pb2_grpc,
+    blob_pb2,
+    blob_pb2_grpc,
+    common_pb2,
+    delivery_pb2,
+    message_service_pb2_grpc,
+)
 
 DEADLINE_S = 30.0
+BATCH = 32  # This is the number of messages in a batched call.
 
 
 class RejectedError(Exception):
-    """The call succeeded, but the delivery to its recipient did not."""
+    """The call succeeded, but one of its deliveries or reads did not."""
 
 
 class StubCaller:
@@ -25,17 +36,35 @@ class StubCaller:
         self._channel = grpc.aio.insecure_channel(target)
         self._messages = message_service_pb2_grpc.MessageServiceStub(self._channel)
         self._blobs = blob_pb2_grpc.BlobServiceStub(self._channel)
+        self._batches = batch_pb2_grpc.BatchServiceStub(self._channel)
 
-    async def deliver(self, account: str, raw: bytes) -> None:
-        delivery = delivery_pb2.Delivery(
-            request_id=request_ids.next(),
-            content=delivery_pb2.Content(raw=raw),
-            recipients=[delivery_pb2.Recipient(account_id=account)],
-        )
-        request = delivery_pb2.DeliverMessagesRequest(deliveries=[delivery])
+    async def deliver(self, messages: Iterable[tuple[str, bytes]]) -> None:
+        """Deliver each message to its account, in one call."""
+        request = delivery_pb2.DeliverMessagesRequest()
+        for account, raw in messages:
+            delivery = request.deliveries.add(request_id=request_ids.next())
+            delivery.content.raw = raw
+            delivery.recipients.add(account_id=account)
         response = await self._messages.DeliverMessages(request, timeout=DEADLINE_S)
-        if (result := response.results[0].recipients[0]).code:
-            raise RejectedError(result.message)
+        for each in response.results:
+            if (result := each.recipients[0]).code:
+                raise RejectedError(result.message)
+
+    async def fetch(self, account: str, message: str) -> bytes:
+        request = blob_pb2.GetBlobRequest(account_id=account, message_id=message)
+        return bytes((await self._blobs.GetBlob(request, timeout=DEADLINE_S)).content.raw)
+
+    async def fetch_batch(self, messages: Iterable[tuple[str, str]]) -> list[bytes]:
+        """Fetch messages by account and id, in one call with default options."""
+        request = batch_pb2.ExecuteRequest()
+        for account, message in messages:
+            item = request.items.add().get_blob
+            item.account_id, item.message_id = account, message
+        results = (await self._batches.Execute(request, timeout=DEADLINE_S)).results[:]
+        for each in results:
+            if each.HasField("error"):
+                raise RejectedError(each.error.message)
+        return [each.get_blob.content.raw for each in results]
 
     async def fetch_linearizable(self, account: str, message: str) -> bytes:
         options = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_LINEARIZABLE)

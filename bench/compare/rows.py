@@ -82,6 +82,13 @@ ROTATION_ROWS: Final = (
     _rate("get", "fetch, linearizable, 32 tasks", "messages/s", "etcd"),
     _rate("lease", "fetch at LEASE (etcd: linearizable), 32 tasks", "messages/s", "etcd"),
     _rate("stub-get", "fetch with plain stubs, linearizable, 32 tasks", "messages/s", "etcd"),
+    _rate("stub-fetch", "fetch with plain stubs, default options, 32 tasks", "messages/s", "etcd"),
+    _rate(
+        "batch-fetch",
+        "fetch with plain stubs, 4 batches of 32 (etcd: 128 single calls)",
+        "messages/s",
+        "etcd",
+    ),
     _rate("page", "list 50 from a large mailbox, 8 tasks", "pages/s", "dovecot"),
     _rate("page-changing", "list 50 while the mailbox changes, 8 tasks", "pages/s", "dovecot"),
     ComparisonRow(
@@ -111,6 +118,12 @@ ROTATION_ROWS: Final = (
     ),
     _rate("deliver128c", "deliver, 128 tasks, all clients batching", "messages/s", ""),
     _rate("stub-deliver", "deliver with plain stubs, 128 tasks", "messages/s", "etcd"),
+    _rate(
+        "batch-deliver",
+        "deliver with plain stubs, 4 batches of 32 (etcd: 128 single calls)",
+        "messages/s",
+        "etcd",
+    ),
     _rate("deliver64", "deliver to one recipient, 64 in flight", "messages/s", "dovecot"),
     _rate("fanout", "deliver to 20 recipients", "deliveries/s", "dovecot"),
     _rate("bulk", "deliver, 1,024 in flight", "messages/s", "etcd"),
