@@ -112,7 +112,7 @@ class Replica:
         # cached response is valid only while the token is the same.
         self.cache_token = object()
         self.leadership = Leadership()
-        self._following_since_s = now()
+        self._leader_changed_s = now()
         # Each maintenance step holds this lock, so that client commands wait for one step at most.
         self.maintenance_lock = asyncio.Lock()
         self._wake, self._now, self._consensus = wake, now, consensus
@@ -391,7 +391,8 @@ class Replica:
 
     def leaderless_s(self) -> float:
         """Return for how long this replica has run without leading or hearing from a leader."""
-        return min(self.heard_age_ms() / 1000, self._now() - self._following_since_s)
+        # Consensus forgets the heartbeats of a former leader, and has none of its own leadership.
+        return min(self.heard_age_ms() / 1000, self._now() - self._leader_changed_s)
 
     def heard_age_ms(self) -> int:
         """Return the time since the last contact with the leader, or 0 if this is the leader."""
@@ -617,8 +618,8 @@ class Replica:
         """Record a leadership change, and fail the queued commands if this is not the leader."""
         if not leadership.leading or leadership.term != self.leadership.term:
             self._durability_waiters.on_leadership_lost()
-        if self.leadership.leading:
-            self._following_since_s = self._now()
+        if self.leadership.leader not in (0, leadership.leader):
+            self._leader_changed_s = self._now()
         self.leadership = leadership
         if not leadership.leading:
             self._queue.fail_all(self.not_leader_error())
