@@ -77,6 +77,8 @@ class Interceptor(_Interceptor):
         self.record, self.callers, self.admission = record, callers, admission
         self._on_call_end, self._on_stream_start = tuple(on_call_end), tuple(on_stream_start)
         self._methods: dict[str, _InterceptedMethod] = {}  # The key is the gRPC path.
+        # These are kept apart because a node has other handlers for them, which never forward.
+        self._tunneled: dict[str, _InterceptedMethod] = {}
 
     async def intercept_service(
         self,
@@ -97,9 +99,9 @@ class Interceptor(_Interceptor):
 
         A tunnel is a long-lived stream that multiplexes unary calls.
         """
-        method = self._methods.get(call.method)
+        method = self._tunneled.get(call.method)
         if method is None:
-            method = self._methods[call.method] = _InterceptedMethod(self, call.method, handler)
+            method = self._tunneled[call.method] = _InterceptedMethod(self, call.method, handler)
         response: bytes = handler.response_serializer(await method.handler.stream_unary(None, call))
         return response
 

@@ -22,11 +22,14 @@ from mailraft.v1 import (
     common_pb2,
     delivery_pb2,
     error_pb2,
+    mailbox_pb2,
+    tunnel_pb2,
+    tunnel_pb2_grpc,
 )
 from mailraft.wire import errors, limits, metadata
 from mailraft.wire.server import access
 from plain_caller import DEADLINE_S, PlainCaller, connect
-from plain_stubs import RpcRejection, decode_rpc_error
+from plain_stubs import RpcRejection, decode_rpc_error, decode_status
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 
@@ -108,6 +111,19 @@ async def test_a_routed_call_is_not_forwarded(callers: list[PlainCaller]) -> Non
         call = node.accounts.CreateAccount(request, metadata=((metadata.EPOCH_KEY, "1"),))
         reasons.add((await expect_rejection(call)).reason)
     assert reasons >= {"NOT_LEADER", "STALE_ROUTE"}
+
+
+async def test_only_separate_calls_are_forwarded(callers: list[PlainCaller]) -> None:
+    """A router's tunnel gets the node's own response, before and after a plain call."""
+    request = mailbox_pb2.ListMailboxesRequest(account_id="user0")
+    path = "/mailraft.v1.MailboxService/ListMailboxes"
+    tunneled = tunnel_pb2.TunnelRequest(call_id=1, method=path, request=request.SerializeToString())
+    reasons = []
+    for node in callers[1:] * 2:
+        tunnel = tunnel_pb2_grpc.TunnelServiceStub(node.channel).Tunnel(iter([tunneled]))
+        reasons += [decode_status(each.error).reason async for each in tunnel if each.error.code]
+        assert (await node.mailboxes.ListMailboxes(request)).mailboxes
+    assert reasons == ["STALE_ROUTE"] * 2
 
 
 @pytest.mark.usefixtures("callers")
