@@ -6,9 +6,9 @@ import asyncio
 import datetime as dt
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib.metadata import version
 
@@ -30,14 +30,19 @@ from mailraft.cluster.backup.format.manifest import (
 from mailraft.cluster.backup.format.store import BackupReservation, BackupStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.ownership import StoreOwnership
+from mailraft.cluster.backup.renames import RenameCheck, ShardDeletions
+from mailraft.cluster.backup.restoring.account_writer import find_shard
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.node.engine.snapshot import STATE_FAMILY
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
 
 ATTEMPTS, RETRY_DELAY_S = 5, 1.0
 # The number of shards that are read concurrently, from different nodes.
 CONCURRENT = 8
+# A shard is read at most this often because accounts are being renamed.
+PASSES_MAX = 4
 
 ProgressCallback = Callable[[int], None]
 
@@ -52,6 +57,7 @@ async def create(
     bytes_per_s: int = 0,
     on_progress: ProgressCallback = lambda _: None,
     locked: bool = False,
+    is_log_archived: bool = False,
 ) -> BackupManifest:
     """Take a new backup of the cluster and return its manifest.
 
@@ -59,9 +65,10 @@ async def create(
     the bodies of the previous backup are not reused. `bytes_per_s` limits the read rate per node,
     and `on_progress` is called with the number of bytes read. `locked` means that the caller
     already holds the store's lock. With `skip_lost`, the bodies of lost packs are omitted.
+    `is_log_archived` means that a restore can bring all shards to the same point in time.
 
     Raises StoreBusyError, StoreSharedError, DamagedBackupError, or MailraftError if a shard cannot
-    be read.
+    be read or accounts keep being renamed.
     """
     async with AsyncExitStack() as stack:
         if not locked:
@@ -82,6 +89,8 @@ async def create(
         results = await run_concurrently(
             (partial(shard, group) for group in nodes.groups), CONCURRENT
         )
+        if len(results) > 1 and not is_log_archived:
+            results = await _follow_renames(nodes.map, results, shard)
         results.sort(key=lambda each: each.shard.group)
         cluster_map = cluster_pb2.ClusterMap()
         cluster_map.CopyFrom(nodes.map)
@@ -124,10 +133,33 @@ class _ShardResult:
     shard: ShardBackup
     new_bytes: int  # The bytes that were added to the store.
     configuration_version: int
+    deletions: ShardDeletions
 
 
 class _DivergedHistoryError(Exception):
     """The shard had a forced recovery since the parent backup, whose bodies cannot be reused."""
+
+
+async def _follow_renames(
+    cluster_map: cluster_pb2.ClusterMap,
+    results: list[_ShardResult],
+    back_up_shard: Callable[[int], Awaitable[_ShardResult]],
+) -> list[_ShardResult]:
+    """Read shards again until the backup has every account that was renamed in the meantime."""
+    check = RenameCheck(partial(find_shard, cluster_map))
+    latest, passes = {each.shard.group: each for each in results}, 1
+    while outdated := check.find_outdated({key: each.deletions for key, each in latest.items()}):
+        if passes == PASSES_MAX:
+            raise errors.UnavailableError(
+                "accounts keep being renamed or deleted, so the backup could lack some of them; "
+                "repeat it later, or use `mailraft backup stream`"
+            )
+        reads = (partial(back_up_shard, group) for group in sorted(outdated))
+        for each in await run_concurrently(reads, CONCURRENT):
+            group = each.shard.group
+            latest[group] = replace(each, new_bytes=latest[group].new_bytes + each.new_bytes)
+        passes += 1
+    return list(latest.values())
 
 
 async def _back_up_shard(
@@ -197,9 +229,13 @@ async def _read_shard(
         if base is not None and find_reusable_shard(parent, group, history) is None:
             raise _DivergedHistoryError
         writer = ShardWriter(store, group, read.applied, base, manifest_name)
+        deletions = ShardDeletions(read.time_ms)
         async for family, rows in read.iter_rows():
+            if family == STATE_FAMILY:
+                deletions.add_rows(rows)
             await call_store(store, writer.add_rows, family, rows)
             on_progress(sum(len(key) + len(value) for key, value in rows))
-        return _ShardResult(await call_store(store, writer.finish), writer.new_bytes, version)
+        shard = await call_store(store, writer.finish)
+        return _ShardResult(shard, writer.new_bytes, version, deletions)
     finally:
         read.cancel()

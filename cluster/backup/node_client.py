@@ -64,6 +64,7 @@ class ShardRead:
     ) -> None:
         self._call, self._name = call, name
         self.applied = AppliedPosition(0, 0, b"")
+        self.time_ms = 0  # The rows include every write that was acknowledged before this time.
         self.configuration_version = 0  # 0 if the node's release does not report it.
 
     async def begin(self) -> None:
@@ -73,6 +74,7 @@ class ShardRead:
         begin = first.begin
         self.applied = AppliedPosition(begin.index, begin.term, begin.digest)
         self.configuration_version = begin.configuration_version
+        self.time_ms = begin.time_ms
 
     async def iter_rows(self) -> AsyncIterator[tuple[int, Sequence[Row]]]:
         """Yield (family, rows) for each pack, verifying checksums and the final totals.

@@ -201,6 +201,7 @@ class _ShardRead:
     def __init__(self, shard: BackedUpShard, bodies_above: int) -> None:
         source = shard.engine.snapshot(GROUP, bodies_above=bodies_above)
         self.applied, self.configuration_version = source.applied, shard.configuration_version
+        self.time_ms = START_MS
         self._packs = list(source.packs())
 
     async def begin(self) -> None:

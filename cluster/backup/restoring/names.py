@@ -60,7 +60,16 @@ class SavedNames:
                 await _create_alias(client, entry.name, change.targets)
             elif change.replacements:
                 await _correct_forwarding(client, change)
-        return notes
+        return notes + self._describe_unfinished_renames()
+
+    def _describe_unfinished_renames(self) -> list[str]:
+        accounts = {each.name for each in self._entries if each.is_account}
+        return [
+            f"{each.name}: this is the unfinished copy that a rename of {each.copy_of} had made; "
+            "compare the two accounts, and remove the copy before you repeat the rename"
+            for each in self._entries
+            if each.copy_of in accounts
+        ]
 
     async def _find_stale_targets(
         self, client: AsyncClient

@@ -175,7 +175,7 @@ async def stream(
         archiver = LogArchiver(
             nodes,
             backup_store,
-            lambda: _take_backup(session, nodes, backup_store, False, rate),
+            lambda: _take_backup(session, nodes, backup_store, False, rate, is_log_archived=True),
             on_progress=lambda report: _print_archive_progress(session, report),
             on_backup=print_backup,
             schedule=BackupSchedule(base_every * 3600, keep),
@@ -345,6 +345,8 @@ async def _take_backup(
     full: bool,
     rate: int,
     skip_lost: bool = False,
+    *,
+    is_log_archived: bool = False,
 ) -> BackupManifest:
     from mailraft.cluster.backup.create import create as create_backup
     from mailraft.cluster.backup.format.manifest import list_backups
@@ -358,6 +360,7 @@ async def _take_backup(
             settings=settings,
             full=full,
             skip_lost=skip_lost,
+            is_log_archived=is_log_archived,
             bytes_per_s=rate << 20,
             on_progress=bar.advance,
         )

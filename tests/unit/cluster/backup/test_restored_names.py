@@ -1,8 +1,9 @@
-"""Tests that a cluster restore revives no reference to an account that was deleted."""
+"""Tests backups and restores of clusters in which accounts were renamed or deleted."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,11 +12,13 @@ import pytest
 from imap_gateway import run_single_node
 from mailraft.accounts.addresses.directory import forwarding_targets, with_forwarding
 from mailraft.accounts.addresses.former_names import is_former_name
-from mailraft.accounts.renaming.account import rename_account
-from mailraft.client import AsyncClient
-from mailraft.cluster.backup.create import create
+from mailraft.accounts.renaming.account import AccountRename, rename_account
+from mailraft.client import AsyncClient, errors
+from mailraft.cluster.backup import create
+from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.restoring.account_writer import find_shard
 from mailraft.cluster.backup.restoring.restore import RestoreTarget, restore_cluster
 from mailraft.wire.credentials import Insecure
 from three_nodes import ThreeNodes
@@ -54,7 +57,7 @@ async def back_up_and_restore(old: AsyncClient, new: AsyncClient, directory: Pat
         BackupNodeClient(await old.cluster_map(), Insecure()) as source,
         BackupNodeClient(await new.cluster_map(), Insecure()) as nodes,
     ):
-        await create(source, store)
+        await create.create(source, store)
         result = await restore_cluster(store, source.map.cluster_id, RestoreTarget(new, nodes))
     return result.notes
 
@@ -105,3 +108,67 @@ async def test_a_reused_name_does_not_become_a_former_name_again(
     await back_up_and_restore(old, new, tmp_path)
     assert await is_former_name(new, "miller", "carl.m", 0)
     assert not await is_former_name(new, "miller", "carl", 0)
+
+
+async def test_an_unfinished_rename_is_reported(
+    old: AsyncClient, new: AsyncClient, tmp_path: Path
+) -> None:
+    """The operator learns that two restored accounts belong to one person."""
+    await old.create_account("carl")
+    await AccountRename(old, "carl", "miller").prepare()
+    [note] = await back_up_and_restore(old, new, tmp_path)
+    assert note.startswith("miller: this is the unfinished copy that a rename of carl had made")
+
+
+async def rename_during_backups(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, count: int, *, keep_old_address: bool
+) -> list[str]:
+    """Move an account, up to `count` times, to the shard that a backup has just read.
+
+    Returns a list to which each name of the account is added.
+    """
+    cluster_map, back_up_shard = await client.cluster_map(), create._back_up_shard
+    unused = (f"user{number}" for number in itertools.count())
+
+    def choose_name(group: int) -> str:
+        return next(each for each in unused if find_shard(cluster_map, each) == group)
+
+    async def read_and_rename(*arguments: object) -> object:
+        result = await back_up_shard(*arguments)
+        if len(names) <= count:
+            names.append(choose_name(result.shard.group))
+            await rename_account(client, *names[-2:], keep_old_address=keep_old_address)
+        return result
+
+    names = [choose_name(3)]
+    await client.create_account(names[0])
+    await client.deliver(b"Subject: mail\r\n\r\n", to=names)
+    monkeypatch.setattr(create, "CONCURRENT", 1)
+    monkeypatch.setattr(create, "_back_up_shard", read_and_rename)
+    return names
+
+
+@pytest.mark.parametrize("keep_old_address", [True, False])
+async def test_an_account_that_is_renamed_during_a_backup_is_in_it(
+    old: AsyncClient,
+    new: AsyncClient,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    keep_old_address: bool,
+) -> None:
+    """An account is backed up although it moves from the last shard to the first one."""
+    names = await rename_during_backups(old, monkeypatch, 1, keep_old_address=keep_old_address)
+    await back_up_and_restore(old, new, tmp_path)
+    restored = {each.account_id: each.usage.messages async for each in new.list_accounts()}
+    assert restored == {names[1]: 1}
+
+
+async def test_a_backup_that_cannot_follow_the_renames_fails(
+    old: AsyncClient, new: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A backup that may lack an account is never listed as complete."""
+    await rename_during_backups(old, monkeypatch, 100, keep_old_address=True)
+    monkeypatch.setattr(create, "PASSES_MAX", 2)
+    with pytest.raises(errors.UnavailableError, match="keep being renamed"):
+        await back_up_and_restore(old, new, tmp_path)
+    assert not list_backups(DirectoryStore(tmp_path / "store"))
