@@ -161,6 +161,8 @@ def load(cluster: LocalCluster, options: argparse.Namespace, directory: Path) ->
         **os.environ,
         "MAILRAFT_SERVER": cluster.router_address,
         "MAILRAFT_CERTS": str(cluster.certs_folder or ""),
+        "MAILRAFT_STUBS": str(int(options.stubs)),
+        "MAILRAFT_KEEP": "1",  # The messages are counted afterwards.
         "MAILRAFT_REQUESTS": str(options.requests),
         "MAILRAFT_SECONDS": str(options.seconds),
         "MAILRAFT_OUTCOME": str(directory / "outcome.json"),
@@ -220,6 +222,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--users", type=int, default=128, help="number of requests in flight")
     parser.add_argument("--workers", type=int, default=2, help="number of Locust workers")
     parser.add_argument("--seconds", type=float, default=6 * 3600.0, help="time limit")
+    parser.add_argument("--stubs", action="store_true", help="use plain gRPC stubs")
     options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="mailraft-load-") as name:
         directory = Path(name)
@@ -230,7 +233,7 @@ def main(arguments: Sequence[str]) -> int:
             raise
     lines = list(report(done))
     print("\n".join(lines))
-    if options.requests >= RECORDED_REQUESTS:
+    if options.requests >= RECORDED_REQUESTS and not options.stubs:
         command = f"make bench NAME=load REQUESTS={options.requests}"
         figures.write("load", [figures.format_provenance(command), *lines])
     return 0 if done.passed and done.total.count >= options.requests else 1

@@ -4,10 +4,13 @@
     export LOCUST_SKIP_MONKEY_PATCH=1
     .venv/bin/locust -f bench/locustfile.py --headless -u 64 -r 64 -t 30s
 
-Writes use QUORUM and reads use SESSION. Every 100 requests consist of:
+Calls use the default options, through the Python client or through plain gRPC stubs. Each process
+creates its own accounts, named load-RANDOM-N, and deletes them when Locust exits.
+
+Every 100 requests consist of:
 
     30 deliver   deliver a message of 4.3 KB on average to a random account
-    16 list      list the newest 50 messages of an INBOX with their envelopes
+    16 list      query the newest 50 threads of an INBOX, with their total
     40 fetch     fetch the body of a message from the last listed page
      8 flag      mark a message from that page as seen or flagged
      2 search    find the newest 20 flagged messages of an INBOX
@@ -17,9 +20,9 @@ A user sends one request after another without pausing, so -u is the number of r
 More users increase the latency, not the throughput. To measure latency at a given load, set
 `wait_time` to Locust's `constant_throughput`. The users of a process share one client and watch.
 
-The client retries until its deadline. The user then retries temporary errors for five minutes,
-honouring the server's retry delay, as a service with a queue would. Only then does a request count
-as failed. Both kinds of retry are counted and printed at the end.
+The client or router retries until the deadline. The user then retries temporary errors for five
+minutes, honouring the server's retry delay, as a service with a queue would. Only then does a
+request count as failed. The retries of the client and the user are printed at the end.
 
 One Locust process uses one core, so start one worker per core, on as many machines as needed. Each
 needs this file and `mailraft[bench]`. The master has no users and runs without
@@ -30,6 +33,8 @@ LOCUST_SKIP_MONKEY_PATCH. Its port 5557 is not encrypted, so keep it on a privat
 
     MAILRAFT_SERVER    workers  address of a router or node (default 127.0.0.1:7400)
     MAILRAFT_CERTS     workers  certificate directory (default .mailraft/certs; empty disables TLS)
+    MAILRAFT_STUBS     workers  1 uses plain gRPC stubs instead of the Python client
+    MAILRAFT_KEEP      workers  1 keeps the accounts
     MAILRAFT_REQUESTS  master   stop after this many requests in total
     MAILRAFT_SECONDS   master   time limit, used together with MAILRAFT_REQUESTS
     MAILRAFT_OUTCOME   master   JSON output file for retries and failures
@@ -49,12 +54,14 @@ import random
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar, cast
 from uuid import uuid4
 
 import gevent  # type: ignore[import-untyped]
+import grpc
 import uvloop
 from gevent.event import AsyncResult  # type: ignore[import-untyped]
 from gevent.monkey import is_module_patched  # type: ignore[import-untyped]
@@ -64,10 +71,20 @@ from locust.runners import MasterRunner, WorkerRunner
 
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.client.ids import request_ids
-from mailraft.client.options import MessageOrder, MessageView
-from mailraft.v1 import search_pb2
-from mailraft.wire import tokens
-from mailraft.wire.errors import AccountExistsError
+from mailraft.v1 import (
+    blob_pb2,
+    blob_pb2_grpc,
+    change_pb2,
+    common_pb2,
+    delivery_pb2,
+    message_service_pb2,
+    message_service_pb2_grpc,
+    query_pb2,
+    query_pb2_grpc,
+    search_pb2,
+)
+from mailraft.wire import errors, tokens
+from mailraft.wire.credentials import Credentials, Insecure, open_channel
 
 # A worker may miss this many one-second heartbeats, because a saturated machine delays them.
 runners.HEARTBEAT_LIVENESS = 30
@@ -77,7 +94,10 @@ CERTS = os.environ.get("MAILRAFT_CERTS", ".mailraft/certs")
 REQUESTS = int(os.environ.get("MAILRAFT_REQUESTS", "0"))
 SECONDS = float(os.environ.get("MAILRAFT_SECONDS", "inf"))
 OUTCOME_FILE = os.environ.get("MAILRAFT_OUTCOME", "")
-ACCOUNTS = 1_000
+USES_STUBS = os.environ.get("MAILRAFT_STUBS") == "1"
+KEEPS_ACCOUNTS = os.environ.get("MAILRAFT_KEEP") == "1"
+ACCOUNTS = 500  # per process
+CONCURRENT_DELETIONS = 16
 BODY_BYTES_MEAN = 4_300  # This matches common mail benchmark corpora.
 BODIES = 256
 WATCHED = 20  # accounts per process
@@ -129,14 +149,102 @@ class AsyncBridge:
             waiting.set(done)
 
 
+class ClientCalls:
+    """The measured requests, as calls of the Python client."""
+
+    def __init__(self, mail: AsyncClient) -> None:
+        self._mail = mail
+
+    async def deliver(self, account: str, raw: bytes, request_id: bytes) -> str:
+        receipt = await self._mail.deliver(raw, to=[account], request_id=request_id)
+        return receipt.recipients[0].state
+
+    async def query_inbox(self, account: str) -> query_pb2.QueryMessagesResponse:
+        return await self._mail.query_messages(account, collapse_threads=True, limit=PAGE)
+
+    async def fetch(self, account: str, message: str) -> bytes:
+        return await self._mail.fetch_body(account, message)
+
+    async def flag(self, account: str, message: str, keyword: str, request_id: bytes) -> None:
+        await self._mail.modify_keywords(account, [message], add=[keyword], request_id=request_id)
+
+    async def search(self, account: str) -> None:
+        await self._mail.search_messages(account, FLAGGED, page_size=MATCHES)
+
+    def watch(self, accounts: list[str]) -> AsyncIterator[change_pb2.WatchResponse]:
+        return self._mail.watch(accounts)
+
+
+class StubCalls:
+    """The same requests, as calls of the generated stubs."""
+
+    def __init__(self) -> None:
+        self.channel = open_channel(SERVER, Credentials(CERTS, "client") if CERTS else Insecure())
+        self._messages = message_service_pb2_grpc.MessageServiceStub(self.channel)
+        self._queries = query_pb2_grpc.QueryServiceStub(self.channel)
+        self._blobs = blob_pb2_grpc.BlobServiceStub(self.channel)
+
+    async def deliver(self, account: str, raw: bytes, request_id: bytes) -> str:
+        request = delivery_pb2.DeliverMessagesRequest()
+        delivery = request.deliveries.add(request_id=request_id, content={"raw": raw})
+        delivery.recipients.add(account_id=account)
+        response = await self._messages.DeliverMessages(request, timeout=DEADLINE_S)
+        result = response.results[0].recipients[0]
+        if result.code:
+            raise errors.by_reason(result.reason, result.message)
+        return result.state
+
+    async def query_inbox(self, account: str) -> query_pb2.QueryMessagesResponse:
+        query = query_pb2.MessageQuery(
+            mailbox_role=common_pb2.MAILBOX_ROLE_INBOX, collapse_threads=True
+        )
+        request = query_pb2.QueryMessagesRequest(account_id=account, query=query, limit=PAGE)
+        return await self._queries.QueryMessages(request, timeout=DEADLINE_S)
+
+    async def fetch(self, account: str, message: str) -> bytes:
+        request = blob_pb2.GetBlobRequest(account_id=account, message_id=message)
+        return (await self._blobs.GetBlob(request, timeout=DEADLINE_S)).data
+
+    async def flag(self, account: str, message: str, keyword: str, request_id: bytes) -> None:
+        request = message_service_pb2.ModifyKeywordsRequest(
+            account_id=account, request_id=request_id, add=[keyword]
+        )
+        request.messages.ids.ids.append(message)
+        await self._messages.ModifyKeywords(request, timeout=DEADLINE_S)
+
+    async def search(self, account: str) -> None:
+        request = search_pb2.SearchMessagesRequest(
+            account_id=account, filter=FLAGGED, page_size=MATCHES
+        )
+        await self._messages.SearchMessages(request, timeout=DEADLINE_S)
+
+    async def watch(self, accounts: list[str]) -> AsyncIterator[change_pb2.WatchResponse]:
+        while True:
+            stream = self._messages.Watch()
+            try:
+                for each in accounts:
+                    await stream.write(change_pb2.WatchRequest(account_id=each, subscribe={}))
+                async for response in stream:
+                    if response.HasField("end"):
+                        break
+                    yield response
+            except (grpc.RpcError, asyncio.InvalidStateError):  # The stream has ended.
+                SharedState.retries["WATCH_ENDED"] += 1
+            finally:
+                stream.cancel()
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+
 class SharedState:
     """The client and state that all Locust users of one process share."""
 
     bridge: ClassVar[AsyncBridge]
     mail: ClassVar[AsyncClient | None] = None
+    calls: ClassVar[ClientCalls | StubCalls]
+    prefix: ClassVar[str]  # It is random, so that no account of anyone else is used or deleted.
     push: ClassVar[ChangeWatcher]
     bodies: ClassVar[list[str]] = _bodies()
-    known: ClassVar[set[str]] = set()  # accounts that are known to exist
+    creations: ClassVar[dict[str, asyncio.Task[object]]] = {}  # by account
     retries: ClassVar[Counter[str]] = Counter()  # retries by users, keyed by error reason
 
     @classmethod
@@ -150,7 +258,9 @@ class SharedState:
     async def _connect(cls) -> None:
         certs = CERTS or None
         cls.mail = AsyncClient(SERVER, certs=certs, insecure=certs is None, deadline_s=DEADLINE_S)
-        cls.push = ChangeWatcher(cls.mail)
+        cls.calls = StubCalls() if USES_STUBS else ClientCalls(cls.mail)
+        cls.prefix = f"load-{uuid4().hex[:12]}-"
+        cls.push = ChangeWatcher()
 
     @classmethod
     def all_retries(cls) -> Counter[str]:
@@ -163,22 +273,44 @@ class SharedState:
 
     @classmethod
     async def ensure(cls, account: str) -> None:
-        if account not in cls.known:
-            with contextlib.suppress(AccountExistsError):  # Another process created it.
-                assert cls.mail is not None
-                await cls.mail.create_account(account)
-            cls.known.add(account)
+        if account not in cls.creations:
+            assert cls.mail is not None
+            create = partial(cls.mail.create_account, account, request_id=request_ids.next())
+            cls.creations[account] = asyncio.create_task(_call_with_retries(create))
+        await asyncio.shield(cls.creations[account])
+
+    @classmethod
+    async def delete_accounts(cls) -> None:
+        """Delete the accounts of this process, including those that are still being created."""
+        cls.push.stop()
+        pending = list(cls.creations.items())
+
+        async def delete_pending() -> None:
+            assert cls.mail is not None
+            while pending:
+                account, creation = pending.pop()
+                await asyncio.wait([creation], timeout=DEADLINE_S)
+                creation.cancel()
+                with contextlib.suppress(errors.AccountNotFoundError):
+                    await cls.mail.delete_account(account, force=True)
+
+        await asyncio.gather(*(delete_pending() for _ in range(CONCURRENT_DELETIONS)))
 
 
 class ChangeWatcher:
     """Watches the changes of accounts to which only this process delivers."""
 
-    def __init__(self, mail: AsyncClient) -> None:
+    def __init__(self) -> None:
         # The last state that the watch reported for each account.
-        self._states = dict.fromkeys((f"watched-{uuid4()}" for _ in range(WATCHED)), "")
+        self._states = dict.fromkeys(
+            (f"{SharedState.prefix}{ACCOUNTS + each}" for each in range(WATCHED)), ""
+        )
         self._changed = asyncio.Condition()
-        self._mail = mail
         self._listening: asyncio.Task[None] | None = None
+
+    def stop(self) -> None:
+        if self._listening is not None:
+            self._listening.cancel()
 
     async def account(self, rng: random.Random) -> str:
         """Return a random watched account once its watch is established."""
@@ -200,7 +332,7 @@ class ChangeWatcher:
     async def _listen(self) -> None:
         for account in self._states:
             await SharedState.ensure(account)
-        async for response in self._mail.watch(list(self._states)):
+        async for response in SharedState.calls.watch(list(self._states)):
             if response.WhichOneof("event") == "change":
                 self._states[response.account_id] = response.change.state
                 async with self._changed:
@@ -215,55 +347,43 @@ class MailUser(User):
 
     def on_start(self) -> None:
         self.rng = random.Random(f"{os.getpid()} {next(self._numbers)}")
-        assert SharedState.mail is not None
-        self.mail = SharedState.mail
+        self.calls = SharedState.calls
         self.page = ("", [""])  # The last listed account and its message IDs.
+        self.recipient = self._account()  # The account of the last delivery.
 
     @task(30)
     def deliver(self) -> None:
         account, raw, request_id = self._account(), self._raw(), request_ids.next()
+        self.recipient = account
         self._measure(
-            "deliver",
-            lambda: self.mail.deliver(raw, to=[account], request_id=request_id),
-            lambda _: len(raw),
+            "deliver", lambda: self.calls.deliver(account, raw, request_id), lambda _: len(raw)
         )
 
     @task(16)
     def list_(self) -> None:
-        account = self._account()
-        page = self._measure(
-            "list",
-            lambda: self.mail.list_messages(
-                account, page_size=PAGE, order=MessageOrder.UID_DESC, view=MessageView.ENVELOPE
-            ),
-        )
-        if page is not None and page.messages:
-            self.page = account, [message.id for message in page.messages]
+        # Most accounts are empty at first, and a user without a page cannot fetch or flag.
+        account = self._account() if self.page[0] else self.recipient
+        page = self._measure("list", lambda: self.calls.query_inbox(account))
+        if page is not None and page.rows:
+            self.page = account, [row.message.id for row in page.rows]
 
     @task(40)
     def fetch(self) -> None:
         account, message = self._listed()
         if message:
-            self._measure("fetch", lambda: self.mail.fetch_body(account, message), len)
+            self._measure("fetch", lambda: self.calls.fetch(account, message), len)
 
     @task(8)
     def flag(self) -> None:
         account, message = self._listed()
         request_id, keyword = request_ids.next(), self.rng.choice(("$seen", "$flagged"))
         if message:
-            self._measure(
-                "flag",
-                lambda: self.mail.modify_keywords(
-                    account, [message], add=[keyword], request_id=request_id
-                ),
-            )
+            self._measure("flag", lambda: self.calls.flag(account, message, keyword, request_id))
 
     @task(2)
     def search(self) -> None:
         account = self._account()
-        self._measure(
-            "search", lambda: self.mail.search_messages(account, FLAGGED, page_size=MATCHES)
-        )
+        self._measure("search", lambda: self.calls.search(account))
 
     @task(4)
     def watch(self) -> None:
@@ -271,14 +391,14 @@ class MailUser(User):
         raw, request_id = self._raw(), request_ids.next()
 
         async def deliver_and_wait() -> None:
-            receipt = await self.mail.deliver(raw, to=[account], request_id=request_id)
-            await SharedState.push.wait_for_state(account, receipt.recipients[0].state)
+            state = await self.calls.deliver(account, raw, request_id)
+            await SharedState.push.wait_for_state(account, state)
 
         self._measure("watch", deliver_and_wait, lambda _: len(raw))
 
     def _account(self) -> str:
-        account = f"load-{self.rng.randrange(ACCOUNTS)}"
-        if account not in SharedState.known:
+        account = f"{SharedState.prefix}{self.rng.randrange(ACCOUNTS)}"
+        if account not in SharedState.creations or not SharedState.creations[account].done():
             SharedState.bridge.run(SharedState.ensure(account))
         return account
 
@@ -318,9 +438,10 @@ async def _call_with_retries(call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()
-        except MailraftError as error:
+        except (MailraftError, grpc.RpcError) as raised:
+            error = raised if isinstance(raised, MailraftError) else errors.from_rpc_error(raised)
             if not error.retryable or time.monotonic() > end_s:
-                raise
+                raise error from None
             SharedState.retries[error.name] += 1
             await asyncio.sleep(max(pause_s, (error.retry_after_ms or 0) / 1000))
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
@@ -375,10 +496,29 @@ def _report(environment: Environment, **_: Any) -> None:
         )
 
 
+def _clean_up(environment: Environment, **_: Any) -> None:
+    if not SharedState.creations:
+        return
+    assert environment.runner is not None
+    environment.runner.stop()  # After Ctrl-C, the users are still running.
+    accounts = f"the accounts {SharedState.prefix}*"
+    if KEEPS_ACCOUNTS:
+        print(f"kept {accounts}")
+        return
+    try:
+        SharedState.bridge.run(SharedState.delete_accounts())
+    except MailraftError as error:
+        print(f"cannot delete all of {accounts}: {error}")
+        environment.process_exit_code = 1
+    else:
+        print(f"deleted {accounts}")
+
+
 for _hook, _listener in (
     (events.init, _begin),
     (events.report_to_master, _send_retries),
     (events.worker_report, _receive_retries),
     (events.quitting, _report),
+    (events.quitting, _clean_up),
 ):
     _hook.add_listener(_listener)  # type: ignore[no-untyped-call]
