@@ -283,6 +283,9 @@ def test_up_serves_commands_and_stops_on_ctrl_c(tmp_path: Path) -> None:
         listed = mailraft("mail", "list", "alice", directory=tmp_path).stdout
         assert b"\x1b" not in listed
         assert "hé".encode() in listed
+        listed = mailraft("mail", "list", "alice", "--threads", directory=tmp_path).stdout
+        assert b"\x1b" not in listed
+        assert listed.decode().splitlines()[1].split()[1:4] == [outcome["message_id"], "1", "1"]
         fetched = mailraft("mail", "fetch", "alice", outcome["message_id"], directory=tmp_path)
         assert fetched.stdout == raw
         missing = mailraft("mail", "list", "bob", directory=tmp_path)
