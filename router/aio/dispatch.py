@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from mailraft.router.aio import read_batches
 from mailraft.router.aio.batched_attempts import BatchedAttempt, FirstAttemptFastPath
 from mailraft.router.aio.batching import (
     SINGLE_RECIPIENT_UNITS,
@@ -538,21 +539,33 @@ class Dispatcher:
         self, request: batch_pb2.ExecuteRequest, end_s: float
     ) -> batch_pb2.ExecuteResponse:
         _check_count("items", len(request.items), limits.BATCH_ITEMS_MAX)
-        results = await _run_concurrently(self._execute_one(item, end_s) for item in request.items)
-        return batch_pb2.ExecuteResponse(results=fit_results(request.items, results))
+        # Each result is written in place, because a copy of a result also copies its body.
+        response = batch_pb2.ExecuteResponse()
+        items = request.items[:]
+        results = [response.results.add() for _ in items]
+        await read_batches.try_reads(self.nodes, self.queues, items, results, end_s)
+        await _run_concurrently(
+            self._execute_one(item, result, end_s)
+            for item, result in zip(items, results, strict=True)
+            if result.WhichOneof("result") is None
+        )
+        for result, fitted in zip(results, fit_results(items, results), strict=True):
+            if fitted is not result:
+                result.CopyFrom(fitted)
+        return response
 
-    async def _execute_one(self, item: batch_pb2.BatchItem, end_s: float) -> batch_pb2.BatchResult:
+    async def _execute_one(
+        self, item: batch_pb2.BatchItem, result: batch_pb2.BatchResult, end_s: float
+    ) -> None:
         field = item.WhichOneof("request")
-        if field is None:
-            error = errors.BadFieldError(fields={"items": "every item must contain a request"})
-            return batch_pb2.BatchResult(error=error.to_status())
         try:
+            if field is None:
+                raise errors.BadFieldError(fields={"items": "every item must contain a request"})
             response = await self.unary(get_batched_method(field), getattr(item, field), end_s)
         except errors.MailraftError as error:
-            return batch_pb2.BatchResult(error=error.to_status())
-        result = batch_pb2.BatchResult()
-        getattr(result, field).CopyFrom(response)
-        return result
+            result.error.CopyFrom(error.to_status())
+        else:
+            getattr(result, field).CopyFrom(response)
 
 
 def fit_results(

@@ -159,8 +159,10 @@ def is_hedgeable(destination: Destination, method: ApiMethod) -> bool:
     """Return True for a short read that any replica may serve.
 
     The latency of such a read indicates the replica's load, and a slow one may be hedged. A
-    mutation never qualifies.
+    mutation never qualifies. Neither does a default read, for which a follower needs the leader.
     """
+    if destination.is_default_read:
+        return False
     return destination.target is ReplicaTarget.ANY and method.coalesced and not method.mutation
 
 

@@ -28,7 +28,8 @@ async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobRe
     if min(request.length_bytes or row.size_bytes, row.size_bytes - begin) > length:
         response.truncated = True
     defer = request.defer_cold_read
-    if request.accept_zstd and not begin and length >= row.size_bytes and not row.parts:
+    is_whole = not begin and length >= row.size_bytes and not row.parts
+    if request.accept_zstd and is_whole:
         stored = await blob_source.read_compressed(snapshot.replica, row, call, defer=defer)
         try:
             # This verifies the checksum of the compressed data, but not the hash of the message.
@@ -40,6 +41,10 @@ async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobRe
             zstd.data, zstd.dictionary = zstd_payload
             zstd.size_bytes, zstd.sha256 = row.size_bytes, row.sha256
             return response
+    # This is the common case, which avoids the cost of an asynchronous generator.
+    if is_whole and (local := blob_source.read_local(snapshot.replica, row, call)):
+        response.content.raw = await blob_source.read_body(snapshot.replica, row, call, local)
+        return response
     pieces = blob_source.read_range(
         snapshot.replica,
         row,
