@@ -22,7 +22,15 @@ import grpc.aio
 
 from bench.compare import message_source
 from bench.compare.daemon import Daemon, wait_until_ready
-from bench.compare.interface import BATCH, MAILBOXES, PAGE, Address, Fill, PeerServer
+from bench.compare.interface import (
+    BATCH,
+    MAILBOXES,
+    PAGE,
+    STUB_BATCH_SIZES,
+    Address,
+    Fill,
+    PeerServer,
+)
 from bench.harness import Workload, run_units
 from mailraft.cluster.local.ports import choose as choose_ports
 from mailraft.router.aio.batching import BatchQueue
@@ -191,8 +199,8 @@ class EtcdClient:
             "lease": Workload(32, self._get),
             "stub-get": Workload(32, self._get),
             "stub-fetch": Workload(32, self._get),
-            "batch-fetch": Workload(128, self._get),
-            "batch-deliver": Workload(128, self._deliver),
+            **{f"batch-fetch{size}": Workload(128, self._get) for size in STUB_BATCH_SIZES},
+            **{f"batch-deliver{size}": Workload(128, self._deliver) for size in STUB_BATCH_SIZES},
             "page": Workload(8, self._page),
         }
         self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)

@@ -23,7 +23,18 @@ FAN_OUT = 20
 CHANGE_INTERVAL_S = 0.02
 VERSION_DEADLINE_S = 60.0
 # The workloads that need the stored corpus, and those that need the large mailbox.
-NEED_CORPUS = ("fetch", "get", "lease", "stub-get", "stub-fetch", "batch-fetch", "keywords")
+NEED_CORPUS = (
+    "fetch",
+    "get",
+    "lease",
+    "stub-get",
+    "stub-fetch",
+    "batch-fetch32",
+    "batch-fetch128",
+    "keywords",
+)
+# A caller with plain stubs sends this many messages in each batched call.
+STUB_BATCH_SIZES = (32, 128)
 NEED_LARGE_MAILBOX = ("page", "page-changing", "search")
 
 Address = Mapping[str, Any]  # It must be serializable as JSON.

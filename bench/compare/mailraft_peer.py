@@ -19,8 +19,16 @@ from importlib.util import find_spec
 import grpc.aio
 
 from bench.compare import message_source
-from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address, Fill, add_changes
-from bench.compare.plain_stubs import BATCH, RejectedError, StubCaller
+from bench.compare.interface import (
+    FAN_OUT,
+    MAILBOXES,
+    PAGE,
+    STUB_BATCH_SIZES,
+    Address,
+    Fill,
+    add_changes,
+)
+from bench.compare.plain_stubs import RejectedError, StubCaller
 from bench.compare.words import choose_words
 from bench.harness import Workload, run_units
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
@@ -28,7 +36,6 @@ from mailraft.v1 import search_pb2
 
 DEADLINE_S = 30.0
 BULK = 1_024
-BATCH_CALLS = 4  # These carry as many messages as etcd has single calls in flight.
 LARGE = "large"
 FLAGGED = "$flagged"
 
@@ -61,11 +68,14 @@ class MailraftClient:
             "page-changing": add_changes(Workload(8, self._page), self._flag_large),
             "keywords": Workload(32, self._flag),
             "stub-deliver": Workload(128, partial(self._deliver_with_stubs, 1)),
-            "batch-deliver": Workload(BATCH_CALLS, partial(self._deliver_with_stubs, BATCH)),
             "stub-fetch": Workload(32, self._fetch_with_stubs),
-            "batch-fetch": Workload(BATCH_CALLS, self._fetch_batch_with_stubs),
             "stub-get": Workload(32, self._get_with_stubs),
         }
+        for size in STUB_BATCH_SIZES:
+            self.workloads |= {
+                f"batch-fetch{size}": Workload(4, partial(self._fetch_batch_with_stubs, size)),
+                f"batch-deliver{size}": Workload(4, partial(self._deliver_with_stubs, size)),
+            }
         if lease := Consistency.__members__.get("LEASE"):  # Releases before 0.5.0 lack this level.
             self.workloads["lease"] = Workload(32, partial(self._get, lease))
         # They also lack the search index, without which one search outlasts many slices.
@@ -157,11 +167,11 @@ class MailraftClient:
         assert len(await self.stubs.fetch(account, message)) == size
         return 1
 
-    async def _fetch_batch_with_stubs(self, _: int) -> int:
-        chosen = random.choices(self._sent, k=BATCH)
+    async def _fetch_batch_with_stubs(self, count: int, _: int) -> int:
+        chosen = random.choices(self._sent, k=count)
         bodies = await self.stubs.fetch_batch(each[:2] for each in chosen)
         assert [len(each) for each in bodies] == [size for *_, size in chosen]
-        return BATCH
+        return count
 
     @cached_property
     def _words(self) -> Iterator[str]:

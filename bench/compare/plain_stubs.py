@@ -22,7 +22,6 @@ from mailraft.v1 import (
 )
 
 DEADLINE_S = 30.0
-BATCH = 32  # This is the number of messages in a batched call.
 
 
 class RejectedError(Exception):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
+from bench.compare.interface import STUB_BATCH_SIZES
 from bench.compare.results import TimedRun
 from bench.compare.rotation import IDLE
 from bench.harness import percentile
@@ -74,6 +75,11 @@ def _rate(name: str, title: str, unit: str, baseline: str) -> ComparisonRow:
     return ComparisonRow(name, title, unit, baseline, name, per_s)
 
 
+def _batch_rate(verb: str, size: int) -> ComparisonRow:
+    title = f"{verb} with plain stubs, 4 batches of {size} (etcd: 128 single calls)"
+    return _rate(f"batch-{verb}{size}", title, "messages/s", "etcd")
+
+
 # The rows that are measured in one rotation of all systems, in this order. Reads come first, so
 # that every system holds the same messages, however many it could store in a slice.
 ROTATION_ROWS: Final = (
@@ -83,12 +89,7 @@ ROTATION_ROWS: Final = (
     _rate("lease", "fetch at LEASE (etcd: linearizable), 32 tasks", "messages/s", "etcd"),
     _rate("stub-get", "fetch with plain stubs, linearizable, 32 tasks", "messages/s", "etcd"),
     _rate("stub-fetch", "fetch with plain stubs, default options, 32 tasks", "messages/s", "etcd"),
-    _rate(
-        "batch-fetch",
-        "fetch with plain stubs, 4 batches of 32 (etcd: 128 single calls)",
-        "messages/s",
-        "etcd",
-    ),
+    *(_batch_rate("fetch", size) for size in STUB_BATCH_SIZES),
     _rate("page", "list 50 from a large mailbox, 8 tasks", "pages/s", "dovecot"),
     _rate("page-changing", "list 50 while the mailbox changes, 8 tasks", "pages/s", "dovecot"),
     ComparisonRow(
@@ -118,12 +119,7 @@ ROTATION_ROWS: Final = (
     ),
     _rate("deliver128c", "deliver, 128 tasks, all clients batching", "messages/s", ""),
     _rate("stub-deliver", "deliver with plain stubs, 128 tasks", "messages/s", "etcd"),
-    _rate(
-        "batch-deliver",
-        "deliver with plain stubs, 4 batches of 32 (etcd: 128 single calls)",
-        "messages/s",
-        "etcd",
-    ),
+    *(_batch_rate("deliver", size) for size in STUB_BATCH_SIZES),
     _rate("deliver64", "deliver to one recipient, 64 in flight", "messages/s", "dovecot"),
     _rate("fanout", "deliver to 20 recipients", "deliveries/s", "dovecot"),
     _rate("bulk", "deliver, 1,024 in flight", "messages/s", "etcd"),
