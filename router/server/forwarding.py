@@ -179,11 +179,12 @@ class Forwarder:
                 return all(self._can_serve(shard, as_leader=True) for shard in shards)
             case Route.EVERY_SHARD:
                 return False  # The page tokens must be the same at every server.
-        if _names_replica(request):
-            return True
-        destination = find_destination(topology, method, request)
-        as_leader = method.route is Route.WRITE or destination.is_default_read
-        return self._can_serve(destination.shard, as_leader=as_leader)
+            case _:
+                if _names_replica(request):
+                    return True
+                destination = find_destination(topology, method, request)
+                as_leader = method.route is Route.WRITE or destination.is_default_read
+                return self._can_serve(destination.shard, as_leader=as_leader)
 
     def _can_serve(self, shard: int, *, as_leader: bool) -> bool:
         """Return whether the local replica suffices, and tell the dispatcher about its leader."""

@@ -25,7 +25,7 @@ BURST_S = 2.0
 # receives.
 HELD_BYTES_MAX = 512 * 1024 * 1024
 HELD_BYTES_PER_CALLER_MAX = HELD_BYTES_MAX // 2
-CONCURRENT_RECEIVES_MAX = 16  # gRPC briefly holds each request twice, which makes 128 MiB.
+CONCURRENT_RECEIVES_MAX = 16  # gRPC buffers each request entirely before its size is known.
 # These limit the requests that may carry large messages (large_requests.py): how many one caller
 # sends at a time, and on how many large ones the server works.
 MAIL_RECEIVES_MAX = 8

@@ -165,12 +165,13 @@ class MessageServiceServicer:
 
     def DeliverMessages(self, request, context):
         """Delivers messages with LMTP semantics. Each recipient has its own result, each recipient's
-        delivery is atomic, and a failure for one recipient does not fail the call.
+        delivery is atomic, and a failure for one recipient does not fail the call. A message may have
+        50 MiB (see Content.raw).
 
         Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
         MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-        entire call fails only with BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or
-        with an authentication or authorization error.
+        entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
+        large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

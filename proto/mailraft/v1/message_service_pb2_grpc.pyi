@@ -46,12 +46,13 @@ class MessageServiceStub:
     def __new__(cls, channel: _aio.Channel) -> MessageServiceAsyncStub: ...
     DeliverMessages: _grpc.UnaryUnaryMultiCallable[_delivery_pb2.DeliverMessagesRequest, _delivery_pb2.DeliverMessagesResponse]
     """Delivers messages with LMTP semantics. Each recipient has its own result, each recipient's
-    delivery is atomic, and a failure for one recipient does not fail the call.
+    delivery is atomic, and a failure for one recipient does not fail the call. A message may have
+    50 MiB (see Content.raw).
 
     Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
     MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-    entire call fails only with BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or
-    with an authentication or authorization error.
+    entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
+    large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
     """
     AppendMessages: _grpc.UnaryUnaryMultiCallable[_delivery_pb2.AppendMessagesRequest, _delivery_pb2.AppendMessagesResponse]
     """Appends messages atomically (APPEND, RFC 9051 section 6.3.12; MULTIAPPEND, RFC 3502;
@@ -152,12 +153,13 @@ class MessageServiceAsyncStub(MessageServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     DeliverMessages: _aio.UnaryUnaryMultiCallable[_delivery_pb2.DeliverMessagesRequest, _delivery_pb2.DeliverMessagesResponse]  # type: ignore[assignment]
     """Delivers messages with LMTP semantics. Each recipient has its own result, each recipient's
-    delivery is atomic, and a failure for one recipient does not fail the call.
+    delivery is atomic, and a failure for one recipient does not fail the call. A message may have
+    50 MiB (see Content.raw).
 
     Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
     MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-    entire call fails only with BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or
-    with an authentication or authorization error.
+    entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
+    large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
     """
     AppendMessages: _aio.UnaryUnaryMultiCallable[_delivery_pb2.AppendMessagesRequest, _delivery_pb2.AppendMessagesResponse]  # type: ignore[assignment]
     """Appends messages atomically (APPEND, RFC 9051 section 6.3.12; MULTIAPPEND, RFC 3502;
@@ -261,12 +263,13 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_delivery_pb2.DeliverMessagesResponse, _abc.Awaitable[_delivery_pb2.DeliverMessagesResponse]]:
         """Delivers messages with LMTP semantics. Each recipient has its own result, each recipient's
-        delivery is atomic, and a failure for one recipient does not fail the call.
+        delivery is atomic, and a failure for one recipient does not fail the call. A message may have
+        50 MiB (see Content.raw).
 
         Errors per recipient: ACCOUNT_NOT_FOUND, MAILBOX_NOT_FOUND, BLOB_NOT_FOUND, OVER_QUOTA,
         MESSAGE_TOO_LARGE, CONTENT_MISMATCH, LIMIT_REACHED, and the errors of every mutation. The
-        entire call fails only with BAD_FIELD if it is malformed, with SHUTTING_DOWN or OVERLOADED, or
-        with an authentication or authorization error.
+        entire call fails only with BAD_FIELD if it is malformed, with LIMIT_REACHED if it is too
+        large, with SHUTTING_DOWN or OVERLOADED, or with an authentication or authorization error.
         """
 
     @_abc_1.abstractmethod

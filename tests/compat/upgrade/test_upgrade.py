@@ -33,6 +33,7 @@ from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel
 from peer_ports import wait_until_framed
+from plain_caller import connect
 
 # The timeout excludes fixtures, because installing the last release has its own deadline.
 pytestmark = [pytest.mark.timeout(420, func_only=True), pytest.mark.slow]
@@ -153,6 +154,37 @@ async def test_mixed_cluster_works_with_leaders_of_either_version(
             f"{before.version} and this tree, leaders of either version", cluster, load
         )
         assert list_failures(load.history) == []
+
+
+async def test_plain_callers_during_and_after_an_upgrade(
+    cluster: VersionedCluster, operator: AdminClient
+) -> None:
+    """A new router stores large mail on old nodes. New nodes serve current data by default, and
+    forward calls once the upgrade is finalized.
+    """
+    credentials, large = cluster.credentials("client"), b"Subject: large\r\n\r\n" + bytes(5 << 20)
+    async with Load(cluster, seed=13, pinned=False) as load:
+        await restart_nodes(cluster, load, [0], TREE_PYTHON)
+        async with connect(cluster.router_address, credentials) as router:
+            await router.create("plain")
+            (stored,) = await router.deliver(large, "plain")
+            assert not stored.code
+            await restart_nodes(cluster, load, cluster.nodes, TREE_PYTHON)
+            for address in map(cluster.address_of, cluster.nodes):
+                async with connect(address, credentials) as node:
+                    (result,) = await router.deliver(b"text", "plain")
+                    assert (await node.list_inbox("plain")).state == result.state
+                    assert await node.download("plain", stored.message_id) == large
+        await operator.finalize()
+        while any(
+            each.feature_level < feature_levels.FORWARDING
+            for each in (await cluster.maps(cluster.nodes)).values()
+        ):
+            await load.wait_for_more(OPERATIONS)
+    for address in map(cluster.address_of, cluster.nodes):
+        async with connect(address, credentials) as node:
+            (result,) = await node.deliver(large, "plain")
+            assert (await node.list_inbox("plain")).state == result.state
 
 
 async def assert_finalize_rejected(

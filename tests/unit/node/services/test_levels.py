@@ -210,3 +210,15 @@ async def test_mailboxes_are_listed_and_found() -> None:
         )
         error = await expect_error(calls.mailboxes.CreateMailbox(duplicate))
         assert isinstance(error, errors.MailboxExistsError)
+
+
+async def test_the_default_of_an_operator_is_applied_unchanged() -> None:
+    """Without a leader, a default of LOCAL meets its level, and one of LEASE never falls back."""
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        node.shard_of(ALICE).follow(0)
+        node.map.policy.default_consistency = common_pb2.CONSISTENCY_LOCAL
+        served = (await get_account(calls, ALICE)).served
+        assert (served.consistency_asked, served.level_met) == (common_pb2.CONSISTENCY_LOCAL, 0)
+        node.map.policy.default_consistency = common_pb2.CONSISTENCY_LEASE
+        assert isinstance(await expect_error(get_account(calls, ALICE)), errors.NoLeaderError)

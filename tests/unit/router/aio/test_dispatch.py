@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import uuid
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,6 +17,7 @@ from mailraft.router.core.attempts import LONG_ATTEMPT_TIMEOUT_S
 from mailraft.router.core.call import LEADER_SILENT_S
 from mailraft.router.core.retries import ATTEMPT_TIMEOUT_S
 from mailraft.v1 import (
+    batch_pb2,
     blob_pb2,
     cluster_pb2,
     common_pb2,
@@ -526,3 +529,30 @@ async def test_map_requests_are_answered_without_a_node() -> None:
         assert not response.map.nodes
         assert len(response.map.shards) == 4
         assert not cluster.count_calls("GetClusterMap")
+
+
+@pytest.mark.parametrize("other_error", [errors.QuorumUnavailableError, errors.NoLeaderError])
+async def test_default_reads_fall_back_only_if_no_replica_expects_a_leader(
+    other_error: type[errors.MailraftError],
+) -> None:
+    """One replica's report of an outage counts for nothing while the others hold an election."""
+    async with fake_cluster() as cluster, open_dispatcher(cluster) as dispatcher:
+        account, attempts = cluster.find_account_in(1), itertools.count()
+
+        async def reject(error: type[errors.MailraftError], request: Any) -> None:
+            if request.read_options.defer_fallback and next(attempts) < 8:
+                raise error
+
+        for node in cluster.nodes.values():
+            node.hooks["GetMessage"] = partial(reject, other_error)
+        cluster.find_leader(account).hooks["GetMessage"] = partial(
+            reject, errors.QuorumUnavailableError
+        )
+        item = batch_pb2.BatchItem(get_message=get_message(account, common_pb2.ReadOptions()))
+        response = await dispatcher.unary(
+            find_method("Execute"), batch_pb2.ExecuteRequest(items=[item])
+        )
+        (result,) = response.results
+        assert result.HasField("get_message")
+        fell_back = result.get_message.served.level_met == common_pb2.LEVEL_MET_NO
+        assert fell_back == (other_error is errors.QuorumUnavailableError)
