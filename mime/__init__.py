@@ -18,6 +18,7 @@ Body:
   transfer          decodes base64 and quoted-printable text for searching and previews
   transfer_streams  decodes them exactly and incrementally, for downloads
   charsets          maps charset names to codecs, and decodes text
+  display_text      decodes and truncates the text of a part for display
   html_text         extracts the visible text of HTML
   message_text      extracts all searchable text of a message
   preview           builds the preview of a message, and detects attachments

@@ -19,6 +19,7 @@ PARTS = (
     "base",
     "bodies",
     "changes",
+    "display",
     "documents",
     "flags",
     "logins",

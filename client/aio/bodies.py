@@ -14,6 +14,7 @@ from mailraft.client.aio.base import ClientBase
 from mailraft.client.failures import to_call_error
 from mailraft.client.ids import derive_step_id
 from mailraft.client.options import ReadArgs, WriteArgs
+from mailraft.client.part_download import PartDownload
 from mailraft.client.results import NewMessage, Recipient
 from mailraft.client.settings import STREAM_DEADLINE_S
 from mailraft.v1 import blob_pb2
@@ -55,7 +56,7 @@ class BodyCalls(ClientBase):
             return data
         body = bytearray(data)
         rest = calls.build_download_request(account_id, message_id, offset + len(data), missing)
-        async with aclosing(self._download_chunks(rest, args, before=data)) as chunks:
+        async with aclosing(self._run_download(content.Download(rest, data), args)) as chunks:
             async for chunk in chunks:
                 body += chunk
         return bytes(body)
@@ -82,22 +83,22 @@ class BodyCalls(ClientBase):
         request = calls.build_download_request(account_id, message_id, offset, length)
         if blob_id:
             request.blob_id = blob_id
-        async with aclosing(self._download_chunks(request, args)) as chunks:
+        async with aclosing(self._run_download(content.Download(request), args)) as chunks:
             async for chunk in chunks:
                 yield chunk
 
-    async def _download_chunks(
-        self, request: blob_pb2.DownloadBlobRequest, args: ReadArgs, before: bytes = b""
+    async def _run_download(
+        self, download: content.Download | PartDownload, args: ReadArgs
     ) -> AsyncGenerator[bytes, None]:
         end_s = time.monotonic() + args.get("deadline_s", STREAM_DEADLINE_S)
-        download = content.Download(request, before)
         while not download.is_complete:
             received_before, remaining_s = download.received_bytes, end_s - time.monotonic()
+            request = download.build_request()
             # The options are rebuilt each time, because the download may resume at a replica that
             # lags behind the first one.
             request.read_options.CopyFrom(self._build_read_options(request.account_id, args))
             try:
-                stream = self._transport.stream(download.build_request(), remaining_s)
+                stream = self._transport.stream(request, remaining_s)
                 async with aclosing(stream) as parts:
                     async for part in parts:
                         if data := download.feed(part):

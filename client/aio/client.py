@@ -8,6 +8,7 @@ from typing import Self
 
 from mailraft.client.aio.accounts import AccountCalls
 from mailraft.client.aio.changes import ChangeCalls
+from mailraft.client.aio.display import DisplayCalls
 from mailraft.client.aio.documents import DocumentCalls
 from mailraft.client.aio.logins import LoginCalls
 from mailraft.client.aio.mailboxes import MailboxCalls
@@ -26,6 +27,7 @@ from mailraft.wire import tokens
 class AsyncClient(
     AccountCalls,
     ChangeCalls,
+    DisplayCalls,
     DocumentCalls,
     LoginCalls,
     MailboxCalls,

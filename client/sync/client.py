@@ -15,6 +15,7 @@ from mailraft.client.session import Session
 from mailraft.client.settings import ClientSettings, PathLike
 from mailraft.client.sync.accounts import AccountCalls
 from mailraft.client.sync.changes import ChangeCalls
+from mailraft.client.sync.display import DisplayCalls
 from mailraft.client.sync.documents import DocumentCalls
 from mailraft.client.sync.logins import LoginCalls
 from mailraft.client.sync.mailboxes import MailboxCalls
@@ -29,6 +30,7 @@ from mailraft.wire import tokens
 class Client(
     AccountCalls,
     ChangeCalls,
+    DisplayCalls,
     DocumentCalls,
     LoginCalls,
     MailboxCalls,

@@ -24,6 +24,7 @@ from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
 from mailraft.node.services.reading import blobs, flags, messages, recoverable
 from mailraft.node.services.reading import documents as document_reads
+from mailraft.node.services.reading.display import DisplayHandler
 from mailraft.node.services.reading.mailboxes import MailboxReadHandler
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.query import QueryHandler
@@ -59,6 +60,7 @@ def create_services(
     """
     steps = ReadScheduler()
     runner = QueryRunner(steps, query_cache or QueryCache(), index)
+    structures = StructureService()
     services = [
         bind_service("AccountService", AccountHandler()),
         bind_service("MailboxService", mailboxes, MailboxReadHandler(runner), recoverable),
@@ -80,8 +82,9 @@ def create_services(
             WatchHandler(node, stopping),
             WatchShardHandler(stopping),
         ),
-        bind_service("BlobService", blobs, StructureService(), UploadHandler()),
         bind_service("QueryService", QueryHandler(steps, runner)),
+        bind_service("BlobService", blobs, structures, UploadHandler()),
+        bind_service("DisplayService", DisplayHandler(structures)),
         bind_service("DocumentService", document_reads, document_writes),
         bind_service("LoginService", logins, login_state, logins.PasswordCheckHandler()),
         bind_service("SessionService", SessionRelay(node, stopping)),

@@ -49,13 +49,19 @@ class StructureService:
         )
         if isinstance(call.node, ColdStorageHost) and call.node.cold_reader.is_configured:
             response.cold = cold_rows.read_body(reading.view, row.index, row.ordinal) is not None
+        response.MergeFrom(await self.load(reading, row, call))
+        return response
+
+    async def load(
+        self, reading: read_levels.AccountReadView, row: queries.BodyRow, call: HandlerCall
+    ) -> pb.GetStructureResponse:
+        """Return the fields that depend only on the message's bytes, from the cache if possible."""
         key = reading.replica.group, row.index, row.ordinal
         serialized = self._cache.get(key)
         if serialized is None:
             serialized = await self._compute_structure(reading, row, call)
             self._cache.put(key, serialized)
-        response.MergeFromString(serialized)
-        return response
+        return pb.GetStructureResponse.FromString(serialized)
 
     async def _compute_structure(
         self, reading: read_levels.AccountReadView, row: queries.BodyRow, call: HandlerCall

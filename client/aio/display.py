@@ -1,0 +1,55 @@
+"""The methods of AsyncClient that return decoded messages and attachments."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Unpack
+
+from mailraft.client.aio.bodies import BodyCalls
+from mailraft.client.options import ReadArgs
+from mailraft.client.part_download import PartDownload
+from mailraft.v1 import display_pb2
+
+
+class DisplayCalls(BodyCalls):
+    """The part of the client API for which the server parses and decodes a message."""
+
+    async def get_display_message(
+        self, account_id: str, message_id: str, *, max_text_bytes: int = 0, **args: Unpack[ReadArgs]
+    ) -> display_pb2.GetDisplayMessageResponse:
+        """Return a message with its decoded text and HTML, and the list of its attachments.
+
+        Display the parts of either `text_body` or `html_body`, each according to its `media_type`.
+        HTML is not sanitized. Each body has at most 1 MiB of text, and `max_text_bytes` sets a
+        lower limit for each part. Raises MessageNotFoundError, BlobCorruptError, or the retryable
+        ColdStorageUnavailableError.
+        """
+        request = display_pb2.GetDisplayMessageRequest(
+            account_id=account_id, message_id=message_id, max_text_bytes=max_text_bytes
+        )
+        response: display_pb2.GetDisplayMessageResponse = await self._read(request, args)
+        return response
+
+    async def download_part(
+        self,
+        account_id: str,
+        message_id: str,
+        part_id: str,
+        *,
+        offset: int = 0,
+        **args: Unpack[ReadArgs],
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the decoded bytes of an attachment or another part, in chunks of at most 256 KiB.
+
+        `part_id` comes from get_display_message, and `offset` counts decoded bytes. Each chunk is
+        verified with its CRC-32C. An interrupted download resumes where it stopped. `deadline_s`
+        applies to the whole download and defaults to 300 seconds. Raises MessageNotFoundError, or
+        BlobNotFoundError if the message has no such part.
+        """
+        request = display_pb2.DownloadPartRequest(
+            account_id=account_id, message_id=message_id, part_id=part_id, offset_bytes=offset
+        )
+        async with aclosing(self._run_download(PartDownload(request), args)) as chunks:
+            async for chunk in chunks:
+                yield chunk

@@ -1,0 +1,111 @@
+"""Sorts the parts of a message into its bodies and its attachments (RFC 8621 section 4.1.4)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from mailraft.v1.blob_pb2 import BodyPart, Parameter
+from mailraft.v1.display_pb2 import DisplayPart
+
+_MEDIA_TYPES = ("image", "audio", "video")
+# Each body is named after the subtype of text that it prefers.
+_BODIES = frozenset({"plain", "html"})
+
+
+class BodySelection(NamedTuple):
+    """The IDs of the parts that make up the two bodies of a message."""
+
+    text_ids: set[str]
+    html_ids: set[str]
+
+    def is_attachment(self, part: BodyPart) -> bool:
+        bodies = (part.part_id in self.text_ids) + (part.part_id in self.html_ids)
+        return bodies < (2 if part.type in _MEDIA_TYPES else 1)
+
+
+def select_bodies(root: BodyPart) -> BodySelection:
+    """Choose the parts to display for a reader who prefers text, and for one who prefers HTML."""
+    selected = _select([root], "mixed", _BODIES, in_alternative=False)
+    return BodySelection(selected["plain"], selected["html"])
+
+
+def _select(
+    parts: Iterable[BodyPart], subtype: str, bodies: frozenset[str], *, in_alternative: bool
+) -> dict[str, set[str]]:
+    """Return the IDs that the children of one multipart contribute to each of `bodies`."""
+    selected: dict[str, set[str]] = {body: set() for body in _BODIES}
+    for position, part in enumerate(parts):
+        if part.type == "multipart":
+            is_nested = in_alternative or part.subtype == "alternative"
+            inner = _select(part.parts, part.subtype, bodies, in_alternative=is_nested)
+            for body in bodies:
+                selected[body] |= inner[body]
+        elif not _is_inline(part, position, subtype):
+            continue
+        elif subtype == "alternative":
+            if part.type == "text" and part.subtype in bodies:
+                selected[part.subtype].add(part.part_id)
+        else:
+            if in_alternative and part.type == "text":
+                bodies &= {part.subtype}  # Its text shows which body this alternative is for.
+            for body in bodies:
+                selected[body].add(part.part_id)
+    if subtype == "alternative":  # A body without an alternative of its own shows the other one.
+        available = selected["plain"] | selected["html"]
+        selected |= {body: available for body in bodies if not selected[body]}
+    return selected
+
+
+def _is_inline(part: BodyPart, position: int, parent_subtype: str) -> bool:
+    is_media, is_text = part.type in _MEDIA_TYPES, part.type == "text" and part.subtype in _BODIES
+    if part.disposition == "attachment" or not (is_media or is_text):
+        return False
+    # The later parts of multipart/related are resources of the first, and named text is a file.
+    return position == 0 or (parent_subtype != "related" and (is_media or not _get_name(part)))
+
+
+def iter_leaves(part: BodyPart) -> Iterator[BodyPart]:
+    """Yield the parts that are not multiparts in order, without entering attached messages."""
+    if part.type == "multipart":
+        for child in part.parts:
+            yield from iter_leaves(child)
+    else:
+        yield part
+
+
+def find_leaf(root: BodyPart, part_id: str) -> BodyPart | None:
+    """Return the part with an ID, also within an attached message, unless it is a multipart."""
+    for part in iter_leaves(root):
+        if part.part_id == part_id:
+            return part
+        if part.parts and part_id.startswith(f"{part.part_id}."):
+            return find_leaf(part.parts[0], part_id)
+    return None
+
+
+def describe_part(part: BodyPart) -> DisplayPart:
+    """Return the fields of a DisplayPart that come from the part's header."""
+    return DisplayPart(
+        part_id=part.part_id,
+        media_type=f"{part.type}/{part.subtype}",
+        name=_get_name(part),
+        charset=get_charset(part) or ("us-ascii" if part.type == "text" else ""),
+        disposition=part.disposition,
+        content_id=part.content_id,
+        languages=part.languages,
+        location=part.location,
+    )
+
+
+def get_charset(part: BodyPart) -> str:
+    return _get_parameter(part.parameters, "charset")
+
+
+def _get_name(part: BodyPart) -> str:
+    file_name = _get_parameter(part.disposition_parameters, "filename")
+    return file_name or _get_parameter(part.parameters, "name")
+
+
+def _get_parameter(parameters: Iterable[Parameter], name: str) -> str:
+    return next((each.value for each in parameters if each.name == name), "")

@@ -1,0 +1,194 @@
+"""The GetDisplayMessage and DownloadPart RPCs, which decode the parts of a message on demand."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+import re
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from dataclasses import replace
+
+import google_crc32c
+from cachetools import LRUCache
+
+from mailraft.mime import display_text
+from mailraft.mime.transfer_streams import DECODERS, PartDecoder
+from mailraft.node.mailstore.queries import queries
+from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.mime import display_parts
+from mailraft.node.services.reading.part_reader import PartReader
+from mailraft.node.services.reading.structure import StructureService
+from mailraft.v1 import blob_pb2, message_pb2
+from mailraft.v1 import display_pb2 as pb
+from mailraft.wire import errors, limits, tokens
+
+# A response has two bodies, and lists a part at most twice, so these add up to 3 MiB.
+BODY_TEXT_MAX_BYTES = 1024 * 1024
+DESCRIPTIONS_MAX_BYTES = 512 * 1024
+CACHED_SIZES_MAX = 10_000
+
+_PART_ID = re.compile(r"[0-9]{1,9}(?:\.[0-9]{1,9}){0,63}")
+_BlobKey = tuple[int, int, int]  # The group, log index and ordinal of an immutable body.
+
+
+class DisplayHandler:
+    def __init__(self, structures: StructureService) -> None:
+        self._structures = structures
+        # The decoded size of a part, and whether it is malformed, take a pass over all its bytes.
+        self._sizes = LRUCache[tuple[_BlobKey, str], tuple[int, bool]](CACHED_SIZES_MAX)
+        self._thread_lock = asyncio.Lock()
+
+    async def GetDisplayMessage(
+        self, request: pb.GetDisplayMessageRequest, call: HandlerCall
+    ) -> pb.GetDisplayMessageResponse:
+        reading, number, row = await _find_message(request, call)
+        view, account_id = reading.view, request.account_id
+        converter = convert.MessageConverter(view, account_id, message_pb2.MESSAGE_VIEW_FULL)
+        response = pb.GetDisplayMessageResponse(
+            state=reading.state,
+            served=reading.served,
+            message=converter.to_proto(queries.get_message(view, account_id, number)),
+        )
+        structure = await self._structures.load(reading, row, call)
+        response.truncated = structure.truncated
+        selection = display_parts.select_bodies(structure.root)
+        text = _Body(selection.text_ids, request.max_text_bytes)
+        html = _Body(selection.html_ids, request.max_text_bytes)
+        key, described_bytes = (reading.replica.group, row.index, row.ordinal), 0
+        with PartReader(reading.replica, row, call, self._thread_lock) as reader:
+            for part in display_parts.iter_leaves(structure.root):
+                await call.step.yield_if_expired()
+                described = await self._describe(key, part, reader)
+                described_bytes += described.ByteSize()
+                if described_bytes > DESCRIPTIONS_MAX_BYTES:
+                    response.truncated = True
+                    break
+                if bodies := [each for each in (text, html) if part.part_id in each.part_ids]:
+                    await _add_to_bodies(bodies, part, described, reader)
+                if selection.is_attachment(part):
+                    response.attachments.append(described)
+        response.text_body.extend(text.parts)
+        response.html_body.extend(html.parts)
+        return response
+
+    async def DownloadPart(
+        self, request: pb.DownloadPartRequest, call: HandlerCall
+    ) -> AsyncIterator[pb.DownloadPartResponse]:
+        if not _PART_ID.fullmatch(request.part_id):
+            raise validate.bad_field_error(
+                "part_id", 'must be a part_id that GetDisplayMessage returned, such as "1.2"'
+            )
+        reading, _, row = await _find_message(request, call)
+        structure = await self._structures.load(reading, row, call)
+        part = display_parts.find_leaf(structure.root, request.part_id)
+        if part is None:
+            raise errors.BlobNotFoundError(
+                f"message {request.message_id} has no part {request.part_id} to download; "
+                "GetDisplayMessage lists its parts"
+            )
+        # The client sets the pace of a download, and each wait for the bucket has its own limit.
+        call = replace(call, deadline_s=math.inf)
+        with PartReader(reading.replica, row, call, self._thread_lock) as reader:
+            key = reading.replica.group, row.index, row.ordinal
+            header = pb.DownloadPartHeader(
+                state=reading.state,
+                served=reading.served,
+                part=await self._describe(key, part, reader),
+                blob_id=tokens.format_blob_id(row.index, row.ordinal),
+            )
+            pieces = reader.read(part, PartDecoder(part.encoding), request.offset_bytes)
+            async with aclosing(pieces):
+                # A router tries another replica only until it has received the header.
+                piece = await anext(pieces, None)
+                yield pb.DownloadPartResponse(header=header)
+                while piece is not None:
+                    for begin in range(0, len(piece), limits.CHUNK_BYTES):
+                        data = piece[begin : begin + limits.CHUNK_BYTES]
+                        chunk = blob_pb2.BlobChunk(data=data, crc32c=google_crc32c.value(data))
+                        yield pb.DownloadPartResponse(chunk=chunk)
+                    piece = await anext(pieces, None)
+
+    async def _describe(
+        self, key: _BlobKey, part: blob_pb2.BodyPart, reader: PartReader
+    ) -> pb.DisplayPart:
+        """Return a DisplayPart with its decoded size, but without its text."""
+        decoder = PartDecoder(part.encoding)
+        measured = self._sizes.get((key, part.part_id))
+        if part.encoding not in DECODERS:
+            measured = part.body_size_bytes, decoder.has_problem
+        elif measured is None:
+            size_bytes = sum([len(piece) async for piece in reader.read(part, decoder)])
+            measured = self._sizes[key, part.part_id] = size_bytes, decoder.has_problem
+        described = display_parts.describe_part(part)
+        described.size_bytes, described.encoding_problem = measured
+        return described
+
+
+class _Body:
+    """Collects the parts of text_body or html_body, and limits their text."""
+
+    def __init__(self, part_ids: set[str], part_max_bytes: int) -> None:
+        self.part_ids = part_ids
+        self.parts: list[pb.DisplayPart] = []
+        self._part_max_bytes = part_max_bytes or BODY_TEXT_MAX_BYTES
+        self._remaining_bytes = BODY_TEXT_MAX_BYTES
+
+    @property
+    def next_max_bytes(self) -> int:
+        return min(self._part_max_bytes, self._remaining_bytes)
+
+    def add_text(self, described: pb.DisplayPart, value: display_text.DisplayText) -> None:
+        is_html = described.media_type == "text/html"
+        value = display_text.truncate_text(value, self.next_max_bytes, is_html=is_html)
+        self._remaining_bytes -= len(value.text.encode())
+        part = pb.DisplayPart(
+            text=value.text, text_truncated=value.is_truncated, encoding_problem=value.has_problem
+        )
+        part.MergeFrom(described)
+        self.parts.append(part)
+
+
+async def _add_to_bodies(
+    bodies: list[_Body], part: blob_pb2.BodyPart, described: pb.DisplayPart, reader: PartReader
+) -> None:
+    if part.type != "text":
+        for body in bodies:
+            body.parts.append(described)
+        return
+    charset = display_parts.get_charset(part)
+    max_bytes = max(body.next_max_bytes for body in bodies)
+    content = await _read_prefix(reader, part, display_text.count_source_bytes(max_bytes, charset))
+    decode = functools.partial(
+        display_text.decode_for_display,
+        content,
+        charset,
+        is_html=part.subtype == "html",
+        is_complete=len(content) == described.size_bytes,
+    )
+    value = await reader.run(decode, len(content))
+    for body in bodies:
+        await reader.run(functools.partial(body.add_text, described, value), len(content))
+
+
+async def _read_prefix(reader: PartReader, part: blob_pb2.BodyPart, max_bytes: int) -> bytes:
+    content = bytearray()
+    async with aclosing(reader.read(part, PartDecoder(part.encoding))) as pieces:
+        async for piece in pieces:
+            content += piece[: max_bytes - len(content)]
+            if len(content) == max_bytes:
+                break
+    return bytes(content)
+
+
+async def _find_message(
+    request: pb.GetDisplayMessageRequest | pb.DownloadPartRequest, call: HandlerCall
+) -> tuple[read_levels.AccountReadView, int, queries.BodyRow]:
+    """Return the view of the account, the number of the message, and the location of its blob."""
+    validate.check_account_id(request.account_id)
+    reading = await read_levels.read_account(request.account_id, request.read_options, call)
+    number = validate.parse_message_id(request.message_id)
+    row = queries.get_message_body(reading.view, request.account_id, number, reading.account)
+    return reading, number, row
