@@ -1,10 +1,10 @@
-"""Generates docs/cli.md, configuration.md, metrics.md, roles.md and the Grafana dashboard.
+"""Generates the reference pages in docs, and the Grafana dashboard.
 
 Without arguments it writes the files. With --check it prints a diff and fails if they are outdated.
 
 The CLI reference comes from the help texts of mailraft.cluster.cli, in which a paragraph that
 starts with "Example: " is an example. The configuration reference comes from the fields of
-mailraft.cluster.process.settings. See metrics_page.py, roles_page.py and dashboard.py for the rest.
+mailraft.cluster.process.settings. See the *_page.py modules and dashboard.py for the rest.
 """
 
 import difflib
@@ -17,6 +17,7 @@ from typing import Any
 
 import typer
 
+import api_page
 import dashboard
 import metrics_page
 import roles_page
@@ -139,7 +140,13 @@ def render_roles_page() -> str:
     return f"{text}\n\n{_table(roles_page.HEADERS, roles_page.rows())}\n"
 
 
+def render_api_page() -> str:
+    """Return the content of docs/api-reference.md."""
+    return api_page.render(GENERATED, _table)
+
+
 PAGES: dict[str, Callable[[], str]] = {
+    "api-reference.md": render_api_page,
     "cli.md": render_cli_page,
     "configuration.md": render_configuration_page,
     "metrics.md": render_metrics_page,

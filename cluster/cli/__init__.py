@@ -6,7 +6,7 @@ missing package does not produce a traceback.
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import os
 import re
 import signal
@@ -58,6 +58,7 @@ COMMANDS = {
     "audit": ("mailraft.cluster.cli.observe.logs", "audit", OPERATE),
     "debug": ("mailraft.cluster.cli.observe.debug", "app", OPERATE),
     "certs": ("mailraft.cluster.cli.start.certs", "app", OPERATE),
+    "protos": ("mailraft.cluster.cli.protos", "protos", OTHERS),
     "version": ("mailraft.cluster.cli.observe.status", "version", OTHERS),
 }
 # The pyproject.toml extras that a subcommand requires. All others require only "cli".
@@ -70,7 +71,12 @@ def main() -> None:
     # Stripping "--" makes --version load only the version command.
     invoked = [word for each in words[1:2] if (word := each.removeprefix("--")) in COMMANDS]
     try:
-        _build_app(invoked or COMMANDS)()
+        if invoked == ["protos"] and importlib.util.find_spec("typer") is None:
+            from mailraft.cluster.cli.protos_fallback import run_without_typer
+
+            run_without_typer(sys.argv[2:])
+        else:
+            _build_app(invoked or COMMANDS)()
     except KeyboardInterrupt:
         sys.exit(130)  # The exit codes here are literals because ExitCode may not be imported yet.
     except ModuleNotFoundError as error:

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 import grpc
 from grpc_health.v1 import health
-from grpc_reflection.v1alpha import reflection
 
 from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.search_index.manager import SearchIndex
@@ -42,6 +41,7 @@ from mailraft.node.services.writing import documents as document_writes
 from mailraft.node.services.writing.uploads import UploadHandler
 from mailraft.wire.server import tunnel
 from mailraft.wire.server.health import add_health_service
+from mailraft.wire.server.reflection import add_reflection_service
 
 
 def create_services(
@@ -138,7 +138,5 @@ async def register(
         server.add_generic_rpc_handlers(tuple(wrap(handlers, stopping)))
     server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]
-    reflection.enable_server_reflection(
-        (*names, tunnel.SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME), server
-    )
+    add_reflection_service(server, (*names, tunnel.SERVICE, health.SERVICE_NAME))
     return await add_health_service(server, names)

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import grpc
 from grpc_health.v1 import health
-from grpc_reflection.v1alpha import reflection
 from prometheus_client import CollectorRegistry
 
 from mailraft.router.aio.collector import DispatchCollector
@@ -28,6 +27,7 @@ from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.health import HealthServicer, add_health_service
 from mailraft.wire.server.interceptor import Interceptor
 from mailraft.wire.server.rate_limits import AdmissionControl, CallerLimiter, CallerLimits
+from mailraft.wire.server.reflection import add_reflection_service
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
 
@@ -138,9 +138,7 @@ async def serve(
     servicer = await add_health_service(server, SERVICES)
     served = make_handlers(dispatcher, stopping)
     server.add_generic_rpc_handlers((*served, tunnel.create_handler(served, stopping)))
-    reflection.enable_server_reflection(
-        (*SERVICES, tunnel.SERVICE, health.SERVICE_NAME, reflection.SERVICE_NAME), server
-    )
+    add_reflection_service(server, (*SERVICES, tunnel.SERVICE, health.SERVICE_NAME))
     port = wire_credentials.add_port(server, address, credentials)
     await server.start()
     return RouterServer(server, port, dispatcher, servicer, stopping)

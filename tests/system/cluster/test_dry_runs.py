@@ -30,6 +30,7 @@ ARGUMENTS = {
     "alias delete": "info@old.test",
     "alias import": "virtual",
     "alias export": "new-virtual --domain old.test",
+    "protos": "api",
     "domain rename": "old.test new.test",
     "mailbox create": "alice New/Child",
     "mailbox rename": "alice Work New/Work",

@@ -11,6 +11,7 @@ import gen_docs
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.process.settings import NodeSettings, RouterSettings
+from mailraft.wire.method_policies import PUBLIC_PACKAGE, load_methods
 
 COMMANDS = {path: (command, context) for path, command, context in gen_docs.list_commands()}
 HELP_COLUMNS = 76  # A longer example would wrap in a terminal of 80 columns.
@@ -71,3 +72,18 @@ def test_every_setting_is_on_its_page(kind: type[NodeSettings | RouterSettings])
     for name in kind.model_fields:
         row = rf"^\| `{name}` \| [^|]+ \| [^|]+ \| `MAILRAFT_{name.upper()}` \| \S.{{10,}} \|$"
         assert len(re.findall(row, page, re.MULTILINE)) == 1, name
+
+
+def test_the_api_reference_is_complete() -> None:
+    """The API reference has every method and comment, and each link leads to one heading."""
+    page = (gen_docs.DOCS / "api-reference.md").read_text("utf-8")
+    for method, _ in load_methods(PUBLIC_PACKAGE).values():
+        assert re.search(rf"\n#### {method.name}\n\n.+ → ", page), method.name
+    words = set(re.findall(r"\w+", page))
+    for path in (gen_docs.DOCS.parent / "proto/mailraft/v1").glob("*.proto"):
+        # Comments on options and reserved numbers are meant for maintainers.
+        text = re.sub(r"(?s)(?:option \(|\nextend ).*?}", "", path.read_text("utf-8"))
+        comments = re.findall(r"//(.*)", re.sub(r"(?: *//.*\n)* *reserved .*", "", text))
+        assert not set(re.findall(r"\w+", " ".join(comments))) - words, path.name
+    anchors = [each.lower().replace(".", "") for each in re.findall(r"(?m)^#+ (.+)", page)]
+    assert not [each for each in re.findall(r"\]\(#(.+?)\)", page) if anchors.count(each) != 1]
