@@ -132,6 +132,20 @@ logins: $(VENV) ## log in against slapd and, if npm is installed, against oidc-p
 	@if command -v npm >/dev/null; then $(MAKE) --silent build/oidc-provider/.installed; fi
 	@$(PYTEST) tests/compat/logins
 
+build/node-example/.installed: examples/node/package.json examples/node/package-lock.json
+	@mkdir -p $(@D) && cp $^ $(@D)
+	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
+	@touch $@
+
+.PHONY: examples
+examples: $(VENV) ## run the Node example, the webhook example and the code in docs/api.md (needs npm)
+	@if command -v npm >/dev/null; then $(MAKE) --silent build/node-example/.installed; fi
+	@$(PYTEST) tests/compat/examples -k "not test_go"
+
+.PHONY: go-example
+go-example: $(VENV) ## build and run the Go example (needs the Debian packages that docs/api.md lists)
+	@$(PYTEST) tests/compat/examples -k test_go
+
 .PHONY: mail-clients mail-programs
 mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail, Roundcube and sieve-connect
 	@$(PYTEST) tests/compat/mail_clients -v -rs

@@ -131,6 +131,7 @@ def modules() -> list[Module]:
 def text_files() -> dict[str, str]:
     """Map the path of every text file to its content, except for generated files."""
     generated = {".git", ".venv", "build", "dist", ".mailraft", ".hypothesis", "__pycache__"}
+    generated.add("node_modules")
     found = {}
     for path in sorted(ROOT.rglob("*")):
         parts = path.relative_to(ROOT).parts

@@ -1,0 +1,72 @@
+"""Runs examples/webhook.py as a process against a real cluster and an HTTP server."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from aiohttp import test_utils, web
+
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from three_nodes import wait_until
+
+EXAMPLE = Path(__file__).parents[3] / "examples/webhook.py"
+DEADLINE_S = 60
+
+
+@contextmanager
+def run_example(cluster: LocalCluster, url: str, cursors: Path) -> Iterator[None]:
+    """Run the example, and kill it at the end of the block."""
+    options = [f"--server={cluster.router_address}", f"--certs={cluster.certs_folder}"]
+    with subprocess.Popen(
+        [sys.executable, EXAMPLE, url, *options, f"--cursors={cursors}"]
+    ) as child:
+        try:
+            yield
+        finally:
+            child.kill()
+
+
+@pytest.mark.timeout(300)
+async def test_no_mail_is_missed(tmp_path: Path) -> None:
+    """Mail is posted although the webhook fails and the example is killed, and old mail is not."""
+    accepted, refused, status = [], [], 204
+
+    async def receive(request: web.Request) -> web.Response:
+        (accepted if status == 204 else refused).append(await request.json())
+        return web.Response(status=status)
+
+    app, cursors = web.Application(), tmp_path / "cursors"
+    app.router.add_post("/hook", receive)
+    async with (
+        test_utils.TestServer(app, host="127.0.0.1") as server,
+        LocalCluster(tmp_path / "cluster", LocalOptions(nodes=1, shards=2)) as cluster,
+    ):
+        await cluster.wait_ready()
+        url = str(server.make_url("/hook"))
+        async with cluster.client() as mail:
+
+            async def deliver(subject: str) -> None:
+                await mail.deliver(f"Subject: {subject}\r\n\r\nText".encode(), to=["alice"])
+
+            await mail.create_account("alice")
+            await deliver("old")
+            await mail.create_mailbox("alice", "Work")  # The feed can repeat the last change.
+            with run_example(cluster, url, cursors):
+                await wait_until(lambda: len(list(cursors.glob("shard-?"))) == 2, DEADLINE_S)
+                await deliver("first")
+                await wait_until(lambda: bool(accepted), DEADLINE_S)
+                status = 503
+                await deliver("refused")
+                await wait_until(lambda: len(refused) >= 2, DEADLINE_S)
+            await deliver("offline")
+            for message in (await mail.list_messages("alice", "INBOX")).messages:
+                await mail.modify_keywords("alice", [message.id], add=["$seen"])
+            status = 204
+            with run_example(cluster, url, cursors):
+                await wait_until(lambda: accepted[-1]["subject"] == "offline", DEADLINE_S)
+    subjects = {each["id"]: each["subject"] for each in accepted}
+    assert list(subjects.values()) == ["first", "refused", "offline"]
+    assert refused[0] in accepted
