@@ -40,9 +40,10 @@ from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.errors import SettingsError
 from mailraft.common.progress import ProgressBar
-from mailraft.wire import errors, feature_levels
+from mailraft.wire import errors, feature_levels, limits
 
-CONCURRENT_NAMES_MAX: Final = 8
+# An account needs dozens of calls in sequence. Concurrent calls share frames and log entries.
+CONCURRENT_NAMES_MAX: Final = 32
 # A further pass moves the accounts that were created during the previous one.
 PASSES_MAX: Final = 5
 _T = TypeVar("_T")
@@ -203,7 +204,9 @@ class _DomainRename:
             AccountRename(client, name, plan.rename(name), self._bar, self._operator)
             for name in (*plan.accounts, *plan.unreleased_accounts)
         ]
-        await _for_each(renames, AccountRename.prepare)
+        # A rename whose copy exists is taken over when its turn comes.
+        missing = (each for each in renames if each.new not in plan.copies)
+        await _for_each(missing, AccountRename.prepare)
         self._result.accounts.update((each, plan.rename(each)) for each in plan.accounts)
         self._result.aliases.update((each.name, plan.rename(each.name)) for each in plan.aliases)
         # The catch-all comes last, because gateways of 0.5.0 do not know the intent.
@@ -269,13 +272,19 @@ async def _check(
         await export_passwords(client, operator, account.account_id)
         return account.usage.messages
 
+    if plan.intents:
+        # The first run has checked each account, and mail may be deferred until this one proceeds.
+        moving, listing = set(plan.accounts), client.list_accounts(page_size=limits.PAGE_SIZE_MAX)
+        counts = [each.usage.messages async for each in listing if each.account_id in moving]
+    else:
+        counts = await _for_each(plan.accounts, check_account)
     return DomainRenameResult(
         plan.old,
         plan.new,
         accounts={each: plan.rename(each) for each in plan.accounts},
         aliases={each.name: plan.rename(each.name) for each in plan.aliases},
         referrers=[each.holder.name for each in plan.plan_targets()],
-        messages=sum(await _for_each(plan.accounts, check_account)),
+        messages=sum(counts),
         notes=[],
     )
 
