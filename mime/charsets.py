@@ -8,6 +8,7 @@ recognized.
 
 from __future__ import annotations
 
+import codecs
 import functools
 import re
 from typing import Final
@@ -96,6 +97,7 @@ _CODE_PAGE_NAME = re.compile(r"(?:windows|win|cp|ibm|ms|dos|ansi|pc|ccsid)?0{0,2
 _META_CHARSET = re.compile(rb"<meta[^>]{1,200}charset=[\"' ]*([\w-]{1,40})", re.IGNORECASE)
 _NON_ASCII = re.compile("[\x80-\ufffc\U00010000-\U0010ffff]")
 _NAME_MAX_CHARS = 60
+_STEP_BYTES = 32 * 1024
 _REMOVE_PUNCTUATION = str.maketrans("", "", " \t\"'-_.,;+()")
 
 
@@ -128,20 +130,35 @@ def decode_text(content: bytes, charset: str) -> str:
         return content.decode("cp1252", "replace")
 
 
-def decode_with_guess(content: bytes, charset: str) -> str:
+def decode_with_guess(content: bytes, charset: str, *, in_steps: bool = False) -> str:
     """Decode bytes whose MIME charset may be missing or wrong, replacing undecodable bytes.
 
     If the charset is missing, unknown, ASCII or UTF-8, the bytes are decoded as UTF-8. They are
     decoded as Windows-1252 instead if none of their non-ASCII sequences is valid UTF-8.
+
+    Replacing bytes is slow, so a thread that decodes megabytes sets `in_steps` to release the GIL.
     """
     codec = find_codec(charset) or "utf-8"
+    convert = _decode_in_steps if in_steps and len(content) > _STEP_BYTES else decode
     try:
-        text = decode(content, codec)
+        text = convert(content, codec)
     except (LookupError, ValueError):
         return content.decode("utf-8", "replace")
     if codec == "utf-8" and "\ufffd" in text and not _NON_ASCII.search(text):
-        return content.decode("cp1252", "replace")
+        return convert(content, "cp1252")
     return text
+
+
+def _decode_in_steps(content: bytes, codec: str) -> str:
+    if codec in ("utf-16", "utf-32"):  # Their incremental decoders require a byte order mark.
+        codec += "-be" if content.startswith("\ufeff".encode(f"{codec}-be")) else "-le"
+        content = content.removeprefix("\ufeff".encode(codec))
+    steps = (content[at : at + _STEP_BYTES] for at in range(0, len(content), _STEP_BYTES))
+    try:
+        texts = codecs.iterdecode(steps, codec, "replace")
+        return "".join(text.encode("utf-8", "replace").decode() for text in texts)
+    except RuntimeError:  # See decode().
+        return content.decode("ascii", "replace")
 
 
 def find_html_charset(content: bytes) -> str:

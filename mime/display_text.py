@@ -48,7 +48,7 @@ def decode_for_display(
             content = content[: error.start]
         else:
             has_problem = True
-        text = charsets.decode_with_guess(content, charset)
+        text = charsets.decode_with_guess(content, charset, in_steps=True)
     return DisplayText(
         text.removeprefix("\ufeff").replace("\r\n", "\n"), not is_complete, has_problem
     )

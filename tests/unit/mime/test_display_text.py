@@ -81,6 +81,24 @@ def test_a_cut_character_is_no_problem(charset: str) -> None:
         assert truncate_text(value, max_bytes, is_html=False) == (expected, True, False)
 
 
+@pytest.mark.parametrize(
+    ("charset", "codec", "mark"),
+    [
+        ("utf-8", "utf-8", ""),
+        ("utf-16", "utf-16-le", ""),
+        ("utf-16", "utf-16-be", "\ufeff"),
+        ("utf-32", "utf-32-le", "\ufeff"),
+        ("iso-2022-jp", "iso-2022-jp", ""),
+    ],
+)
+def test_one_bad_byte_in_a_long_text(charset: str, codec: str, mark: str) -> None:
+    """A damaged text is decoded in steps, which split no character."""
+    text = "a日本" * 30_000
+    content = (mark + text).encode(codec) + b"\xff"
+    value = decode_for_display(content, charset, is_html=False, is_complete=True)
+    assert value == (f"{text}\ufffd", False, True)
+
+
 def test_html_is_not_cut_within_a_tag() -> None:
     """Truncated HTML ends before an incomplete tag, even if an attribute contains a ">"."""
     tag = '<a title="1 > 0">'
