@@ -13,7 +13,7 @@ from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.uploads import upload
 from mailraft.router.aio.watch import Watches
 from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_account_id
-from mailraft.router.server import buffered_uploads, large_messages
+from mailraft.router.server import buffered_uploads, downloads, large_messages
 from mailraft.v1 import blob_pb2, change_pb2, delivery_pb2
 from mailraft.wire import errors, metadata
 from mailraft.wire.deadlines import MARGIN_S, compute_time_budget
@@ -93,8 +93,11 @@ def _make_stream_handler(
     async def call(request: Message, context: Context) -> AsyncIterator[Message]:
         try:
             check_account(context, request)
-            responses: AsyncIterator[Message] = dispatcher.stream(
-                method, request, _compute_stream_deadline_s(context)
+            deadline_s = _compute_stream_deadline_s(context)
+            responses: AsyncIterator[Message] = (
+                downloads.download(dispatcher, request, deadline_s)
+                if isinstance(request, blob_pb2.DownloadBlobRequest)
+                else dispatcher.stream(method, request, deadline_s)
             )
             if method.name.startswith("Watch"):
                 responses = _forward_until_stopped(stopping, responses)

@@ -29,7 +29,7 @@ from mailraft.v1 import (
 from mailraft.wire import errors, limits, metadata
 from mailraft.wire.server import access
 from plain_caller import DEADLINE_S, PlainCaller, connect
-from plain_stubs import RpcRejection, decode_rpc_error, decode_status
+from plain_stubs import ClusterStubs, RpcRejection, decode_rpc_error, decode_status
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 
@@ -264,4 +264,27 @@ async def test_many_large_deliveries_survive_a_failover(
     for call in calls:
         assert await router.download("busy", call.result()[0].message_id) == raw
     cluster.start(leader)
+    await cluster.wait_ready(DEADLINE_S)
+
+
+@pytest.mark.slow
+async def test_a_download_survives_its_node(
+    cluster: LocalCluster, callers: list[PlainCaller]
+) -> None:
+    """A router continues a range at another replica, without a second header."""
+    raw = make_mail(8 * MIB)
+    (result,) = await callers[0].deliver(raw, "user2")
+    request = blob_pb2.DownloadBlobRequest(
+        account_id="user2", message_id=result.message_id, offset_bytes=7, length_bytes=7 * MIB
+    )
+    # This channel has a small window, so the node cannot send everything before it is killed.
+    async with ClusterStubs(cluster) as stubs:
+        stream = aiter(stubs.router.blobs.DownloadBlob(request, timeout=DEADLINE_S))
+        node = int((await anext(stream)).header.served.node.removeprefix("n"))
+        chunks = [(await anext(stream)).chunk.data]
+        cluster.kill(node)
+        chunks += [each.chunk.data async for each in stream]
+    assert all(chunks)
+    assert b"".join(chunks) == raw[7 : 7 + 7 * MIB]
+    cluster.start(node)
     await cluster.wait_ready(DEADLINE_S)
