@@ -44,8 +44,13 @@ from mailraft.wire import errors, feature_levels, limits
 
 # An account needs dozens of calls in sequence. Concurrent calls share frames and log entries.
 CONCURRENT_NAMES_MAX: Final = 32
+CONCURRENT_COPIES_MIN: Final = 8
 # A further pass moves the accounts that were created during the previous one.
 PASSES_MAX: Final = 5
+# The command gives up after this many runs in a row that fail without renaming an account.
+STALLED_RUNS_MAX: Final = 5
+RESUME_DELAY_S = 2.0
+_TEMPORARY_ERRORS: Final = (errors.UnavailableError, errors.TimedOutError, errors.OverloadedError)
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 
@@ -141,9 +146,27 @@ class _DomainRename:
     ) -> None:
         self._client, self._operator, self._bar, self._result = client, operator, bar, result
         self._names_created_s = time.monotonic()
-        self._messages = 0
+        self._messages = self._stalled_runs = 0
+        self._concurrent_copies = CONCURRENT_NAMES_MAX
 
     async def run(self, plan: DomainPlan, *, drop_old_addresses: bool) -> DomainRenameResult:
+        """Rename the domain. After a temporary failure, resume as a repeated command would."""
+        while True:
+            try:
+                if self._stalled_runs:
+                    plan = await _load_plan(self._client, plan.old, plan.new)
+                    if plan.accounts or plan.aliases:
+                        plan.check()
+                return await self._run_once(plan, drop_old_addresses)
+            except _TEMPORARY_ERRORS:
+                self._stalled_runs += 1
+                if self._stalled_runs == STALLED_RUNS_MAX:
+                    raise
+            # The rename itself may have overloaded the cluster.
+            self._concurrent_copies = max(self._concurrent_copies // 2, CONCURRENT_COPIES_MIN)
+            await asyncio.sleep(RESUME_DELAY_S)
+
+    async def _run_once(self, plan: DomainPlan, drop_old_addresses: bool) -> DomainRenameResult:
         client = self._client
         for _ in range(PASSES_MAX):
             if not (plan.accounts or plan.aliases or plan.copies):
@@ -151,7 +174,10 @@ class _DomainRename:
             await self._record_intent(plan)
             if await self._remove_stale_targets(plan):
                 plan = await _load_plan(client, plan.old, plan.new)
-            await _for_each(await self._create_new_names(plan), self._rename_account)
+            renames = await self._create_new_names(plan)
+            await run_concurrently(
+                (partial(self._rename_account, each) for each in renames), self._concurrent_copies
+            )
             await _for_each(plan.aliases, partial(self._move_alias, plan))
             plan = await _load_plan(client, plan.old, plan.new)
             plan.check()
@@ -230,6 +256,7 @@ class _DomainRename:
     async def _rename_account(self, rename: AccountRename) -> None:
         messages = await rename.run()
         self._messages += messages
+        self._stalled_runs = 0
         self._result.notes.extend(f"{rename.new}: {each}" for each in rename.notes)
 
     async def _copy_alias(self, plan: DomainPlan, alias: DirectoryEntry) -> bool:

@@ -111,6 +111,34 @@ async def test_mail_reaches_its_owner_at_every_step(tmp_path, monkeypatch, level
 
 
 @pytest.mark.slow
+async def test_a_rename_resumes_after_timeouts(site, monkeypatch):
+    """The command finishes although the responses to some writes are lost."""
+    await populate(site)
+    pending = {"create_account", "delete_account", "delete_alias"}
+
+    def lose_first_response(name):
+        write = getattr(site.client, name)
+
+        async def call(*arguments, **options):
+            response = await write(*arguments, **options)
+            if name in pending:
+                pending.remove(name)
+                raise errors.CommitUnknownError("no response")
+            return response
+
+        monkeypatch.setattr(site.client, name, call)
+
+    for name in pending:
+        lose_first_response(name)
+    monkeypatch.setattr(domains, "RESUME_DELAY_S", 0)
+    await rename_domain(site.client, OLD, NEW)
+    assert not pending
+    assert not await list_unfinished(site.client)
+    await send_to_all(site, OLD, NEW)
+    await site.verify()
+
+
+@pytest.mark.slow
 async def test_a_killed_rename_resumes(site):
     """Each run is killed later than the previous one, and mail arrives in between."""
     await populate(site)

@@ -381,6 +381,7 @@ def test_the_catch_all_survives_an_abandoned_rename(
 
     with monkeypatch.context() as patch:
         patch.setattr(AsyncClient, "append", fail)
+        patch.setattr("mailraft.accounts.renaming.domains.RESUME_DELAY_S", 0)
         result = store.run(*RENAME, "--yes", status=ExitCode.UNAVAILABLE)
     assert "repeat the command to resume" in result.stderr
     listed = {"kind": "domain", "old": "old.test", "new": "new.test", "stage": "copying"}
