@@ -303,17 +303,14 @@ async def test_over_quota(target: ShardFixture, via: Via) -> None:
 # ---- message content -----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("compressed", [False, True], ids=["raw", "zstd"])
-async def test_oversized_message_is_rejected(
-    target: ShardFixture, via: Via, compressed: bool
-) -> None:
-    """A message of 3 MiB is accepted, but one more byte is rejected even when compressed.
+async def test_oversized_message_is_rejected(target: ShardFixture, via: Via) -> None:
+    """A compressed message of 3 MiB is accepted, but one more byte is rejected.
 
-    The error reports the size limit.
+    The error reports the size limit. test_plain_callers.py tests the limit of raw content.
     """
     account = await target.create_account()
     raw = MESSAGE.ljust(limits.MESSAGE_MAX_BYTES, b"x")
-    above = content(raw + b"x", compressed=compressed)
+    above = content(raw + b"x", compressed=True)
     code, reason = "INVALID_ARGUMENT", "MESSAGE_TOO_LARGE"
     async with assert_unchanged(target.endpoints.router, target.shard, account):
         item = delivery_pb2.AppendItem(content=above)
@@ -326,7 +323,7 @@ async def test_oversized_message_is_rejected(
         delivery.content.CopyFrom(above)
         await target.assert_undeliverable(via, delivery, code, reason)
     delivery = build_delivery(account)
-    delivery.content.CopyFrom(content(raw, compressed=compressed))
+    delivery.content.CopyFrom(content(raw, compressed=True))
     (result,) = await target.deliver(via, delivery)
     assert result.code == 0
 
