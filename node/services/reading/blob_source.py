@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import NamedTuple
 
 from mailraft.internal.v1 import command_pb2, record_pb2
@@ -29,6 +30,7 @@ from mailraft.node.services.writing.content import (
 )
 from mailraft.v1 import common_pb2, error_pb2, message_pb2
 from mailraft.wire import bodies, errors, tokens
+from mailraft.wire.deadlines import compute_time_budget
 
 log = logging.getLogger(__name__)
 
@@ -116,10 +118,12 @@ async def read_range(
     call: HandlerCall,
     *,
     defer_count: int = 0,
+    is_stream: bool = False,
 ) -> AsyncIterator[bytes]:
     """Yield a byte range of a blob, one stored body at a time, verifying each body first.
 
-    The first `defer_count` bodies raise COLD_READ_DEFERRED instead of waiting for the bucket.
+    The first `defer_count` bodies raise COLD_READ_DEFERRED instead of waiting for the bucket. The
+    client sets the pace of a stream, so with `is_stream`, each further body has a new deadline.
     """
     begin, end_bytes = 0, min(end_bytes, row.size_bytes)
     for body in list_bodies(row):
@@ -136,6 +140,9 @@ async def read_range(
             data, defer_count = await read_body(replica, body, call, stored), defer_count - 1
             first, last = max(0, offset_bytes - begin), min(len(data), end_bytes - begin)
             yield data if last - first == len(data) else data[first:last]
+            if is_stream:
+                renewed_s = call.node.now_s() + compute_time_budget(None)
+                call = replace(call, deadline_s=max(call.deadline_s, renewed_s))
         begin += body.size_bytes
 
 

@@ -69,7 +69,13 @@ async def DownloadBlob(
     if request.length_bytes:
         end = min(end, first + request.length_bytes)
     pieces = blob_source.read_range(
-        snapshot.replica, row, first, end, call, defer_count=1 if request.defer_cold_read else 0
+        snapshot.replica,
+        row,
+        first,
+        end,
+        call,
+        defer_count=int(request.defer_cold_read),
+        is_stream=True,
     )
     piece = await anext(pieces, b"")
     yield pb.DownloadBlobResponse(

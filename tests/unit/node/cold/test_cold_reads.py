@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import threading
 from functools import partial
 
@@ -20,8 +21,11 @@ from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.search_index import cold_bodies
 from mailraft.node.services import reparse
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.reading import blobs
 from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.router.server import service
+from mailraft.v1 import blob_pb2
 from mailraft.wire import tokens
 from mailraft.wire.credentials import Insecure
 from three_nodes import wait_until
@@ -83,6 +87,22 @@ async def test_a_hung_bucket_delays_no_recent_mail(cluster, monkeypatch):
         responding.set()
         await router.stop(drain_s=0.0, grace_s=0.1)
     assert len(cluster.requests) == 1
+
+
+async def test_a_download_may_outlast_the_deadline_of_a_unary_call(cluster):
+    """A client that reads slowly still gets the later parts of a large cold message."""
+    await cluster.add_mail(1)
+    raw = NEW + random.Random(1).randbytes(4_000_000)
+    [stored] = await cluster.mail.append("alice", [raw])
+    await cluster.move_all()
+    call = HandlerCall(cluster.node, cluster.node.now_s() + 60)
+    request = blob_pb2.DownloadBlobRequest(account_id="alice", message_id=stored.message_id)
+    responses = blobs.DownloadBlob(request, call)
+    await anext(responses)
+    object.__setattr__(call, "deadline_s", 0.0)  # The time has passed while the client paused.
+    cluster.requests.clear()
+    assert b"".join([each.chunk.data async for each in responses]) == raw
+    assert cluster.requests
 
 
 async def test_a_node_without_a_bucket_passes_the_read_to_the_others(tmp_path):
