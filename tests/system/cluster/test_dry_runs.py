@@ -49,6 +49,7 @@ ARGUMENTS = {
     "sieve activate": "alice spare",
     "sieve deactivate": "alice",
     "sieve delete": "alice spare",
+    "sieve run": "alice INBOX --script move.sieve",
     "kick": "alice",
     "setup": "site --host mx1=127.0.0.1 --domain old.test --tls-certificate /missing/fullchain.pem",
     "doctor": "--only delivery --only settings",
@@ -111,6 +112,7 @@ def test_every_dry_run_has_arguments() -> None:
 def _populate() -> None:
     Path("message.eml").write_text("Subject: one\n\nText\n")
     Path("filters.sieve").write_text("keep;\n")
+    Path("move.sieve").write_text('require "fileinto"; fileinto "Work";\n')
     Path("passwd").write_text("erin:{PLAIN}secret\n")
     Path("virtual").write_text("sales@old.test bob@old.test\n")
     for line in (
