@@ -16,7 +16,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import changes, deleted_mailboxes
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps, run_in_thread, wait_for
-from mailraft.node.query_index.table import ROW, Column, MessageTable, Rows
+from mailraft.node.query_index.table import ROW, Column, QueryTable, Rows
 from mailraft.node.query_index.threads import ThreadCounts
 from mailraft.node.search_index.history import PinnedAccount
 from mailraft.v1 import common_pb2
@@ -50,9 +50,9 @@ class AccountIndex:
         # The running calls by the list that they need, which must not be evicted.
         self.users: Counter[ListDefinition | None] = Counter()
         self.charged_bytes = 0  # The size with which the index counts toward the node's limit.
-        self.reset(MessageTable(), TableProgress())
+        self.reset(QueryTable(), TableProgress())
 
-    def reset(self, table: MessageTable, progress: TableProgress) -> None:
+    def reset(self, table: QueryTable, progress: TableProgress) -> None:
         self.table, self.progress = table, progress
         self.lists: OrderedDict[ListDefinition, ResultList] = OrderedDict()
         self._counts: ThreadCounts | None = None
@@ -77,7 +77,7 @@ class AccountIndex:
             try:
                 return function()
             except BaseException:  # For example, a lack of memory may have left half of an update.
-                self.reset(MessageTable(), TableProgress())
+                self.reset(QueryTable(), TableProgress())
                 raise
 
         if len(self.table) * passes <= INLINE_ROWS_MAX:
@@ -111,7 +111,7 @@ class AccountIndex:
         A row can be newer than `progress`, which is harmless because it is then read again.
         """
         if not account.continues(self.progress):
-            self.reset(MessageTable(), TableProgress())
+            self.reset(QueryTable(), TableProgress())
             account.mark_current(self.progress)
         record, progress = account.record, replace(self.progress)
         cleared = deleted_mailboxes.find_clearing_mailboxes(account.view, account.prefix, record)

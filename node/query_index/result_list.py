@@ -14,7 +14,7 @@ import numpy as np
 
 from mailraft.node.mailstore.queries.search import SortKey
 from mailraft.node.query_index import sort_keys, table_filter
-from mailraft.node.query_index.table import Mask, MessageTable, Rows, grow
+from mailraft.node.query_index.table import Mask, QueryTable, Rows, grow
 from mailraft.v1.search_pb2 import MessageFilter
 from mailraft.wire import tokens
 
@@ -35,7 +35,7 @@ class ListDefinition(NamedTuple):
 class ResultList:
     """The rows that match a query. Its attributes may be read only while `is_current` holds."""
 
-    def __init__(self, table: MessageTable, definition: ListDefinition) -> None:
+    def __init__(self, table: QueryTable, definition: ListDefinition) -> None:
         self.table, self.definition = table, definition
         self.filter = MessageFilter.FromString(definition.serialized_filter)
         self.depends_on_threads = table_filter.depends_on_threads(self.filter)

@@ -9,7 +9,7 @@ import numpy as np
 
 from mailraft.node.mailstore.queries import search
 from mailraft.node.mailstore.queries.filters import SearchCandidate
-from mailraft.node.query_index.table import NO_DATE, Column, Mask, MessageTable, Rows, grow
+from mailraft.node.query_index.table import NO_DATE, Column, Mask, QueryTable, Rows, grow
 
 _COLUMNS = {
     search.SortProperty.RECEIVED: "received",
@@ -39,7 +39,7 @@ class RowKeys(Protocol):
         """Return the keys of rows as byte strings."""
 
 
-def create_keys(table: MessageTable, sort: Sequence[search.SortKey], mailbox: int) -> RowKeys:
+def create_keys(table: QueryTable, sort: Sequence[search.SortKey], mailbox: int) -> RowKeys:
     if all(each in _COLUMNS for each, _ in sort):
         return _NumberKeys(table, sort, mailbox)
     return _TextKeys(table, sort, mailbox)
@@ -48,7 +48,7 @@ def create_keys(table: MessageTable, sort: Sequence[search.SortKey], mailbox: in
 class _NumberKeys:
     """The keys of an order by times, sizes and UIDs, which are computed from the table."""
 
-    def __init__(self, table: MessageTable, sort: Sequence[search.SortKey], mailbox: int) -> None:
+    def __init__(self, table: QueryTable, sort: Sequence[search.SortKey], mailbox: int) -> None:
         self._table, self._mailbox = table, mailbox
         self._parts = [(_COLUMNS[each], descending) for each, descending in sort]
         if len(sort) == 1 and sort[0][0] is search.SortProperty.RECEIVED:
@@ -91,7 +91,7 @@ class _NumberKeys:
 class _TextKeys:
     """The keys of an order that includes text, which are stored for the rows that have matched."""
 
-    def __init__(self, table: MessageTable, sort: Sequence[search.SortKey], mailbox: int) -> None:
+    def __init__(self, table: QueryTable, sort: Sequence[search.SortKey], mailbox: int) -> None:
         self._table, self._make_key = table, search.make_sort_key_function(sort, mailbox)
         self._slots: Column = np.zeros(0, np.uint32)  # The position of each row's key, or 0.
         self._keys: Column = np.zeros(1, "S1")

@@ -86,7 +86,7 @@ def expand_ranges(starts: Column, lengths: Column) -> Rows:
     return integers
 
 
-class MessageTable:
+class QueryTable:
     """The messages of one account. An expunged message keeps its row, with the empty label 0."""
 
     rows: Column

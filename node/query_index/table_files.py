@@ -19,11 +19,11 @@ import xxhash
 
 from mailraft.common import private_files
 from mailraft.node.query_index.account_index import TableProgress
-from mailraft.node.query_index.table import ROW, Column, MessageLabel, MessageTable
+from mailraft.node.query_index.table import ROW, Column, MessageLabel, QueryTable
 
 log = logging.getLogger(__name__)
 
-# Increase this after any change to the file, or to the values that MessageTable.encode computes.
+# Increase this after any change to the file, or to the values that QueryTable.encode computes.
 FORMAT_VERSION = 1
 _HEADER_MAX_BYTES = 256
 _CHECKSUM_BYTES = 8
@@ -35,7 +35,7 @@ class TableFiles:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    def save(self, prefix: bytes, table: MessageTable, progress: TableProgress) -> None:
+    def save(self, prefix: bytes, table: QueryTable, progress: TableProgress) -> None:
         """Create or replace the file of the account with this key prefix. Raises OSError."""
         header = json.dumps([FORMAT_VERSION, *astuple(progress)])
         lines = f"{header}\n{json.dumps(table.labels)}\n".encode()
@@ -51,7 +51,7 @@ class TableFiles:
         finally:
             temporary.unlink(missing_ok=True)
 
-    def load(self, prefix: bytes) -> tuple[MessageTable, TableProgress] | None:
+    def load(self, prefix: bytes) -> tuple[QueryTable, TableProgress] | None:
         """Return the saved table of an account, or None if it has no intact file."""
         path = self._build_path(prefix)
         try:
@@ -74,7 +74,7 @@ class TableFiles:
             MessageLabel(tuple(keywords), tuple(mailboxes), tuple(deleted), has_attachment)
             for keywords, mailboxes, deleted, has_attachment in json.loads(labels)
         ]
-        return MessageTable(rows, decoded), progress
+        return QueryTable(rows, decoded), progress
 
     def read_progress(self, prefix: bytes) -> tuple[TableProgress, float]:
         """Return the unverified progress and the time of an account's file, or else zeros."""

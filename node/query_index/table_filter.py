@@ -17,7 +17,7 @@ from mailraft.node.query_index.table import (
     Column,
     Mask,
     MessageLabel,
-    MessageTable,
+    QueryTable,
     Rows,
 )
 from mailraft.v1.search_pb2 import MessageFilter, TimeRange
@@ -57,9 +57,7 @@ def parse_numbers(parse: Callable[[str], int], ids: Iterable[str]) -> list[int]:
     return [each for each in numbers if each <= NUMBER_MAX]
 
 
-def evaluate(
-    node: MessageFilter, table: MessageTable, rows: Rows, mailbox: int
-) -> tuple[Mask, Mask]:
+def evaluate(node: MessageFilter, table: QueryTable, rows: Rows, mailbox: int) -> tuple[Mask, Mask]:
     """Return which rows certainly match a filter, and which possibly or certainly do.
 
     The condition `deleted` refers to `mailbox`, or with 0, to any mailbox. If the filter depends on
@@ -110,7 +108,7 @@ def _compile_label_test(
             return None
 
 
-def _test_column(kind: str, node: MessageFilter, table: MessageTable, rows: Rows) -> Mask | None:
+def _test_column(kind: str, node: MessageFilter, table: QueryTable, rows: Rows) -> Mask | None:
     match kind:
         case "size_min_bytes":
             return table["size"][rows] >= node.size_min_bytes
@@ -140,7 +138,7 @@ def _test_range(times: Column, bounds: TimeRange) -> Mask:
     return result
 
 
-def _test_threads(kind: str, keyword: str, table: MessageTable, rows: Rows) -> Mask:
+def _test_threads(kind: str, keyword: str, table: QueryTable, rows: Rows) -> Mask:
     # All messages of a thread have a keyword if none of them lacks it.
     is_present = not kind.startswith("all")
     is_decisive = table.map_labels(

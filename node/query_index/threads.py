@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from mailraft.node.query_index.table import Column, Mask, MessageTable, Rows, expand_ranges
+from mailraft.node.query_index.table import Column, Mask, QueryTable, Rows, expand_ranges
 
 PARTICIPANTS_MAX = 10
 
@@ -23,7 +23,7 @@ class ThreadCounts:
     total: Counter[int] = field(default_factory=Counter)
     unread: Counter[int] = field(default_factory=Counter)
 
-    def add(self, table: MessageTable, rows: Rows, sign: int = 1) -> None:
+    def add(self, table: QueryTable, rows: Rows, sign: int = 1) -> None:
         """Count the threads that consist of `rows`, or with a `sign` of -1, subtract them."""
         labels, row_labels = table.list_labels(rows)
         _, threads = np.unique(table["thread"][rows], return_inverse=True)
@@ -60,7 +60,7 @@ class ThreadTotals:
     sender_messages: list[int] = field(default_factory=list)
 
 
-def summarize(table: MessageTable, threads: Column, matches: Mask) -> dict[int, ThreadTotals]:
+def summarize(table: QueryTable, threads: Column, matches: Mask) -> dict[int, ThreadTotals]:
     """Return the totals of some threads. `matches` marks the rows that a query selects."""
     rows = _find_live_members(table, threads)
     rows = rows[np.lexsort((table["received"][rows], table["thread"][rows]))[::-1]]
@@ -89,7 +89,7 @@ def summarize(table: MessageTable, threads: Column, matches: Mask) -> dict[int, 
     return dict(zip(numbers.tolist(), totals, strict=True))
 
 
-def collect_keywords(table: MessageTable, threads: Column) -> dict[int, ThreadKeywords]:
+def collect_keywords(table: QueryTable, threads: Column) -> dict[int, ThreadKeywords]:
     """Return the keywords of each of the threads that has a message."""
     rows = _find_live_members(table, threads)
     numbers, groups = np.unique(table["thread"][rows], return_inverse=True)
@@ -101,6 +101,6 @@ def collect_keywords(table: MessageTable, threads: Column) -> dict[int, ThreadKe
     return found
 
 
-def _find_live_members(table: MessageTable, threads: Column) -> Rows:
+def _find_live_members(table: QueryTable, threads: Column) -> Rows:
     rows = table.find_members(threads)
     return rows[table.is_in_mailbox(rows, 0)]

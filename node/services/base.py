@@ -343,7 +343,7 @@ def _create_call(request: Message, context: Context, node: NodeBackend) -> Handl
     remaining_s: float | None = context.time_remaining()
     if remaining_s is not None and remaining_s <= 0:
         raise errors.DeadlineExceededError
-    return HandlerCall(node, node.now_s() + compute_time_budget(remaining_s))
+    return HandlerCall(node, node.now_s() + compute_time_budget(remaining_s, request))
 
 
 def _check_account(request: Message, context: Context) -> None:

@@ -24,6 +24,7 @@ from mailraft.router.core.retries import ATTEMPT_TIMEOUT_S, RetryState
 from mailraft.router.core.table import CLUSTER, Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
+from mailraft.wire.deadlines import RESUME_AT_KEY
 
 LONG_ATTEMPT_TIMEOUT_S = 5.0
 # Once a replica has reported that the majority is down, a default read waits only this long for
@@ -32,6 +33,7 @@ OUTAGE_ATTEMPT_TIMEOUT_S = 0.25
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 0.5
 ATTEMPTS_MAX = 200
+RESUME_MIN_S = 0.3  # With less time than this, unfinished work is not resumed.
 # When the retry budget is exhausted, callers get a random retry delay in this range of
 # milliseconds, so that they do not all return at once.
 BUDGET_EXHAUSTED_RETRY_MS = (200, 1_000)
@@ -178,6 +180,12 @@ class AttemptHistory:
         `has_untried` returns whether the current round has another replica to try after `address`.
         """
         self.count += 1
+        if replica_id := error.metadata.get(RESUME_AT_KEY):
+            # The node is healthy and has kept its progress, whereas another would start over.
+            self.fresher_replica_id, self._last_rejection = int(replica_id), error
+            if remaining_s < RESUME_MIN_S or self.count >= ATTEMPTS_MAX:
+                raise error
+            return
         # The next batch to that node may have space.
         if not isinstance(error, errors.ReplyFullError):
             self.tried.add(address)

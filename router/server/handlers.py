@@ -74,7 +74,7 @@ def _make_unary_handler(dispatcher: Dispatcher, method: ApiMethod) -> Callable[.
             check_account(context, request)
             if large_messages.is_large(request):
                 return await _store_large(dispatcher, request, _compute_store_deadline_s(context))
-            return await dispatcher.unary(method, request, compute_deadline_s(context))
+            return await dispatcher.unary(method, request, compute_deadline_s(context, request))
         except errors.MailraftError as error:
             await errors.abort(context, error)
 
@@ -172,9 +172,10 @@ def check_account(context: Context, request: Message) -> None:
     metadata.check_account(context.invocation_metadata(), get_account_id(request), "account_id")
 
 
-def compute_deadline_s(context: Context) -> float:
+def compute_deadline_s(context: Context, request: object = None) -> float:
     """Return the deadline of a call on the event loop's clock, using the default if it has none."""
-    return asyncio.get_running_loop().time() + compute_time_budget(context.time_remaining())
+    budget_s = compute_time_budget(context.time_remaining(), request)
+    return asyncio.get_running_loop().time() + budget_s
 
 
 def _compute_store_deadline_s(context: Context) -> float:

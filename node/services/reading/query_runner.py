@@ -36,6 +36,7 @@ from mailraft.node.services.read_levels import AccountReadView
 from mailraft.node.services.reading.text_matcher import TextMatcher
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.wire import errors
+from mailraft.wire.deadlines import RESUME_AT_KEY
 
 # A turn decides at most this many rows from their records, and ends after this time.
 TURN_ROWS, TURN_S = 16_384, 0.2
@@ -122,7 +123,8 @@ class QueryRunner:
         except (TimeoutError, errors.DeadlineExceededError):
             raise errors.DeadlineExceededError(
                 "the result is still being computed; repeat the call, which continues the work, "
-                "or set a longer deadline"
+                "or set a longer deadline",
+                metadata={RESUME_AT_KEY: str(snapshot.replica.replica)},
             ) from None
 
     def _begin_turn(

@@ -77,6 +77,7 @@ class AdminServiceStub:
     are too old (the message names each of them), QUORUM_UNAVAILABLE if a node cannot be reached.
     """
     GetSettings: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSettingsRequest, _admin_pb2.GetSettingsResponse]
+    """Returns the settings of the cluster."""
     UpdateSettings: _grpc.UnaryUnaryMultiCallable[_admin_pb2.UpdateSettingsRequest, _admin_pb2.UpdateSettingsResponse]
     """Changes the cluster-wide settings. Errors: ETAG_MISMATCH, LEVEL_NOT_ALLOWED."""
 
@@ -122,6 +123,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     are too old (the message names each of them), QUORUM_UNAVAILABLE if a node cannot be reached.
     """
     GetSettings: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSettingsRequest, _admin_pb2.GetSettingsResponse]  # type: ignore[assignment]
+    """Returns the settings of the cluster."""
     UpdateSettings: _aio.UnaryUnaryMultiCallable[_admin_pb2.UpdateSettingsRequest, _admin_pb2.UpdateSettingsResponse]  # type: ignore[assignment]
     """Changes the cluster-wide settings. Errors: ETAG_MISMATCH, LEVEL_NOT_ALLOWED."""
 
@@ -229,7 +231,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _admin_pb2.GetSettingsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.GetSettingsResponse, _abc.Awaitable[_admin_pb2.GetSettingsResponse]]: ...
+    ) -> _typing.Union[_admin_pb2.GetSettingsResponse, _abc.Awaitable[_admin_pb2.GetSettingsResponse]]:
+        """Returns the settings of the cluster."""
 
     @_abc_1.abstractmethod
     def UpdateSettings(

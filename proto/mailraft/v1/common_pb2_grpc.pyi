@@ -23,8 +23,8 @@ Conventions of the package:
   content fails with REQUEST_ID_REUSED, and an ID from before the window fails with
   REQUEST_ID_TOO_OLD. An account that is deleted and created again does not inherit the request
   IDs of its predecessor, except those of CreateAccount and DeleteAccount.
-* A unary call without a deadline receives a deadline of 10 seconds, or of 300 seconds if it
-  stores more than 3 MiB. Streams have no default deadline.
+* A unary call without a deadline receives a deadline of 10 seconds, of 60 seconds in
+  QueryService, or of 300 seconds if it stores more than 3 MiB. Streams have no default deadline.
 * Pagination: a `page_size` of 0 selects the default, which is 100 unless stated otherwise. A
   size above the maximum of 1,000 is reduced to the maximum. A `page_token` is opaque and valid
   only for the request that produced it (otherwise BAD_PAGE_TOKEN). It stays valid while messages

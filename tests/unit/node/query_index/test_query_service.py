@@ -13,7 +13,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.maintenance import derivation
 from mailraft.node.query_index import account_index, cache, saver, steps
-from mailraft.node.query_index.table import MessageTable
+from mailraft.node.query_index.table import QueryTable
 from mailraft.node.services import base
 from mailraft.node.services.reading import mailboxes, query_runner
 from mailraft.node.services.reading.text_matcher import TextMatcher
@@ -218,9 +218,9 @@ async def test_a_repeated_call_continues_the_work(node, monkeypatch):
 async def test_only_changed_messages_are_read(node, monkeypatch):
     """A delivery adds one row to the table, and indexed text is not read at all."""
     await node.index.fill()
-    node.texts_read, encoded, encode = 0, [], MessageTable.encode
+    node.texts_read, encoded, encode = 0, [], QueryTable.encode
     assert await list_subjects(node, only=in_body("about b")) == ["b"]
-    monkeypatch.setattr(MessageTable, "encode", lambda *each: encoded.append(each) or encode(*each))
+    monkeypatch.setattr(QueryTable, "encode", lambda *each: encoded.append(each) or encode(*each))
     await node.append([make_mail("bb")])
     assert await list_subjects(node, only=in_body("about b")) == ["bb", "b"]
     assert (len(encoded), node.texts_read) == (1, 1)

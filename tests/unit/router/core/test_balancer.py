@@ -21,6 +21,7 @@ from mailraft.router.core.retries import RetryState
 from mailraft.router.core.table import CLUSTER
 from mailraft.v1 import cluster_pb2, error_pb2
 from mailraft.wire import errors
+from mailraft.wire.deadlines import RESUME_AT_KEY
 from mailraft.wire.slots import SLOTS
 
 
@@ -172,6 +173,17 @@ def test_a_session_read_moves_to_the_fresher_replica() -> None:
         "a", errors.ReplicaLaggingError(detail=detail), 5.0, lambda: True
     )
     assert fixture.sample_choices() == {"c": 200}
+
+
+def test_an_unfinished_query_returns_to_its_replica() -> None:
+    """A replica that has built part of a list gets the next attempt, until the time is up."""
+    fixture = BalancerFixture()
+    fixture.record_latency("c", 0.5)
+    error = errors.DeadlineExceededError("not finished", metadata={RESUME_AT_KEY: "3"})
+    fixture.attempts.record_failure("c", error, 5.0, lambda: True)
+    assert fixture.sample_choices() == {"c": 200}
+    with pytest.raises(errors.DeadlineExceededError, match="not finished"):
+        fixture.attempts.record_failure("c", error, 0.1, lambda: True)
 
 
 def test_a_redirected_read_goes_to_the_leader() -> None:
