@@ -151,7 +151,7 @@ async def _follow_renames(
     while outdated := check.find_outdated({key: each.deletions for key, each in latest.items()}):
         if passes == PASSES_MAX:
             raise errors.UnavailableError(
-                "accounts keep being renamed or deleted, so the backup could lack some of them; "
+                "accounts keep being renamed, so the backup could lack some of them; "
                 "repeat it later, or use `mailraft backup stream`"
             )
         reads = (partial(back_up_shard, group) for group in sorted(outdated))

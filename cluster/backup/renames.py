@@ -6,12 +6,15 @@ reads the new shard before the copy and the old shard after the deletion, it lac
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
+
+log = logging.getLogger(__name__)
 
 # The times of a deletion and of a read come from the clocks of different nodes.
 CLOCK_MARGIN_MS: Final = 5_000
@@ -46,6 +49,7 @@ class RenameCheck:
     def __init__(self, find_shard: Callable[[str], int]) -> None:
         self._find_shard = find_shard
         self._seen: set[tuple[str, int]] = set()
+        self._is_first_pass = True
 
     def find_outdated(self, shards: Mapping[int, ShardDeletions]) -> set[int]:
         """Return the shards that may lack the successor of a deleted account.
@@ -59,10 +63,19 @@ class RenameCheck:
                     candidates, margin_ms = {self._find_shard(successor)}, CLOCK_MARGIN_MS
                 else:  # A rename that drops the old address looks like any other deletion.
                     candidates, margin_ms = set(shards), 0
-                outdated.update(
+                early = {
                     each
                     for each in candidates - {group}
                     if shards[each].read_ms < deleted_ms + margin_ms
-                )
+                }
+                if successor or self._is_first_pass:
+                    outdated |= early
+                elif early:  # A service that deletes accounts all the time must still get a backup.
+                    log.warning(
+                        "the account %r was deleted during the backup; if it was renamed instead, "
+                        "repeat the backup, which may lack it",
+                        name,
+                    )
             self._seen.update(shard.deleted_ms.items())
+        self._is_first_pass = False
         return outdated

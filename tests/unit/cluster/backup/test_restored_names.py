@@ -172,3 +172,31 @@ async def test_a_backup_that_cannot_follow_the_renames_fails(
     with pytest.raises(errors.UnavailableError, match="keep being renamed"):
         await back_up_and_restore(old, new, tmp_path)
     assert not list_backups(DirectoryStore(tmp_path / "store"))
+
+
+async def test_steady_deletions_do_not_prevent_a_backup(
+    old: AsyncClient,
+    new: AsyncClient,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """A backup completes although accounts are deleted in every pass, and warns of them."""
+    cluster_map, back_up_shard = await old.cluster_map(), create._back_up_shard
+    unused = (f"user{number}" for number in itertools.count())
+
+    async def read_and_delete(*arguments: object) -> object:
+        result = await back_up_shard(*arguments)
+        following = result.shard.group % 3 + 1
+        name = next(each for each in unused if find_shard(cluster_map, each) == following)
+        await old.create_account(name)
+        await old.delete_account(name)
+        return result
+
+    await old.create_account("carl")
+    monkeypatch.setattr(create, "CONCURRENT", 1)
+    monkeypatch.setattr(create, "PASSES_MAX", 2)
+    monkeypatch.setattr(create, "_back_up_shard", read_and_delete)
+    await back_up_and_restore(old, new, tmp_path)
+    assert [each.account_id async for each in new.list_accounts()] == ["carl"]
+    assert "was deleted during the backup" in caplog.text
