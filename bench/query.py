@@ -52,7 +52,8 @@ class ThreadedInbox:
     async def fill(self) -> None:
         await self._mail.create_account(self._account)
         while self._count < self.size:
-            await self.append(min(APPENDED, self.size - self._count))
+            count = min(2 * APPENDED, self.size - self._count)
+            await asyncio.gather(*map(self.append, filter(None, (count // 2, count - count // 2))))
         print(f"stored {self.size:,} messages", file=sys.stderr)
 
     async def append(self, count: int) -> None:
@@ -62,7 +63,15 @@ class ThreadedInbox:
         request = query_pb2.QueryMessagesRequest(
             account_id=self._account, query=query, position=position, limit=PAGE
         )
-        response = await self._queries.QueryMessages(request, timeout=DEADLINE_S)
+        end_s = time.monotonic() + DEADLINE_S
+        while True:
+            try:
+                response = await self._queries.QueryMessages(request, timeout=DEADLINE_S)
+                break
+            except grpc.aio.AioRpcError as error:
+                # A server works on one call for at most a minute, and the next call continues.
+                if error.code() != grpc.StatusCode.DEADLINE_EXCEEDED or time.monotonic() > end_s:
+                    raise
         assert len(response.rows) == PAGE
         self._state = response.state
 
@@ -129,6 +138,7 @@ async def _measure_all(inboxes: Sequence[ThreadedInbox]) -> list[list[str]]:
         label = f"first call, {name}" if number else f"first call after a restart, {name}"
         first_calls.append([label, *await _measure(inboxes, read, 1)])
         pages.append([name, *await _measure(inboxes, read)])
+        print(*first_calls[-1], *pages[-1], sep="  ", file=sys.stderr)
         if number < 2:
             pages.append(
                 [f"{name}, last page", *await _measure(inboxes, partial(read, position=-PAGE))]

@@ -16,11 +16,13 @@ from functools import partial
 from typing import Any, TypeVar
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import (
     account_key_prefix,
     account_not_found_error,
 )
 from mailraft.node.mailstore.queries import filters, queries
+from mailraft.node.mailstore.queries.deleted_mailboxes import decode_visible_message
 from mailraft.node.mailstore.queries.text_conditions import TextFilter, TextVerdicts
 from mailraft.node.query_index import threads
 from mailraft.node.query_index.account_index import AccountIndex
@@ -41,6 +43,8 @@ from mailraft.wire.deadlines import RESUME_AT_KEY
 # A turn decides at most this many rows from their records, and ends after this time.
 TURN_ROWS, TURN_S = 16_384, 0.2
 _CHUNK_ROWS = 128
+# Scanning this many consecutive records is faster than looking up one of them.
+_SCANNED_ROWS_PER_LOOKUP = 3
 
 _Result = TypeVar("_Result")
 
@@ -57,9 +61,18 @@ class QueryTurn:
     should_pause: Callable[[], bool]
 
     def read_records(self, numbers: Sequence[int]) -> list[record_pb2.MessageRecord]:
-        """Return the records of messages that are in the index."""
-        records, missing = queries.get_messages(self.view, self.account_id, numbers)
-        assert not missing, "the query index lists a missing message"
+        """Return the records of messages that are in the index, given in ascending order."""
+        if numbers and numbers[-1] - numbers[0] < _SCANNED_ROWS_PER_LOOKUP * (len(numbers) - 1):
+            prefix, cleared = queries.get_read_scope(
+                self.view, self.account_id, self.account.record
+            )
+            wanted = keys.message_records(prefix, map(keys.U64.pack, numbers))
+            stored = dict(self.view.scan(wanted[0], wanted[-1] + b"\0"))
+            decoded = (decode_visible_message(stored[each], cleared) for each in wanted)
+            records = [each for each in decoded if each is not None]
+        else:
+            records, _ = queries.get_messages(self.view, self.account_id, numbers)
+        assert len(records) == len(numbers), "the query index lists a missing message"
         return records
 
 
