@@ -41,6 +41,7 @@ LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "backend",
     "operation",
     "event",
+    "source",
     "le",
 }
 FOREIGN = {"process_resident_memory_bytes"}
