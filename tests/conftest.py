@@ -1,13 +1,11 @@
 """Fixtures and hooks that apply to all tests."""
 
-import functools
 import gc
 import os
 import signal
 from collections.abc import Iterator
 
 import pytest
-import typer
 
 import native_comparison
 import quick_start
@@ -28,14 +26,6 @@ def postpone_reparsing() -> None:
 def start_nodes_quickly() -> Iterator[None]:
     """Shorten the start of the nodes in this process."""
     with quick_start.start_nodes_quickly():
-        yield
-
-
-@pytest.fixture(autouse=True, scope="session")
-def build_the_command_tree_once() -> Iterator[None]:
-    """Keep CliRunner from building the tree for each call, which outlasts most commands."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("typer.testing._get_command", functools.cache(typer.main.get_command))
         yield
 
 
