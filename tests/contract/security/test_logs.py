@@ -17,7 +17,7 @@ from mailraft.cluster.local import ports
 from mailraft.cluster.process import logs
 from mailraft.cluster.process.log_level import LogLevel
 from mailraft.node.services.reading import blobs
-from mailraft.router.server import service
+from mailraft.router.server import handlers, service
 from mailraft.v1 import search_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
@@ -84,7 +84,7 @@ async def test_logs_contain_no_private_data(
                 with pytest.raises(errors.InternalError):
                     await mail.fetch_body(ACCOUNT, "0" * 32)
             with monkeypatch.context() as broken:
-                broken.setattr(service, "check_account", _raise_in_router)
+                broken.setattr(handlers, "check_account", _raise_in_router)
                 async with AsyncClient(address, insecure=True, direct=False) as routed:
                     with pytest.raises(errors.InternalError):
                         await routed.get_account(ACCOUNT)
