@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from mailraft.client.failures import LevelNotMetError, to_call_error
+from mailraft.client import content
+from mailraft.client.failures import IntegrityError, LevelNotMetError, to_call_error
 from mailraft.client.options import MailboxRole
-from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, search_pb2
+from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2, search_pb2
 from mailraft.wire import errors
 
 
@@ -108,7 +110,8 @@ class Page:
     Only an empty `next_page_token` marks the end of the results; a short or empty page does not.
     `not_found_ids` is set by get_messages. `mailbox_id`, `uid_validity` and `total_messages` are
     set by list_messages, and the total ignores any filter. `snippets` is set by search_messages on
-    request, and its keys are message ids.
+    request, and its keys are message ids. get_messages sets `bodies` on request, and for a
+    selection by UID the `highest_modseq` of the mailbox, which is 0 from a node before 0.6.0.
     """
 
     messages: Sequence[message_pb2.Message]
@@ -120,6 +123,26 @@ class Page:
     uid_validity: int = 0
     total_messages: int = 0
     snippets: Mapping[str, search_pb2.SearchSnippet] = field(default_factory=dict)
+    bodies: Sequence[message_service_pb2.MessageBody] = ()
+    highest_modseq: int = 0
+
+    def has_body(self, index: int) -> bool:
+        """Return whether the page contains the body of `messages[index]`."""
+        return index < len(self.bodies) and self.bodies[index].HasField("content")
+
+    def decode_body(self, index: int) -> bytes | None:
+        """Return the raw bytes of `messages[index]`, verified against their SHA-256 digest.
+
+        Returns None if the page has no intact body for the message. Use fetch_body in that case.
+        """
+        if not self.has_body(index):
+            return None
+        body = self.bodies[index]
+        try:
+            raw = content.decode(body.content)
+        except IntegrityError:
+            return None
+        return raw if hashlib.sha256(raw).digest() == body.sha256 else None
 
 
 def build_receipt(delivery: delivery_pb2.Delivery, result: delivery_pb2.DeliveryResult) -> Receipt:

@@ -65,6 +65,10 @@ PAGE_SIZE_MAX = 1_000
 FLAGS_PAGE_SIZE_MAX = 16_384  # This limits the messages in one response of ListFlags.
 
 CHUNK_BYTES = 256 * 1024
+# These limit one body within a page of BatchGetMessages, and such a page.
+BODY_IN_PAGE_MAX_BYTES = 256 * 1024
+BODY_PAGE_MAX_BYTES = 1024 * 1024
+BODY_PAGE_MESSAGES_MAX = 250
 
 # The window exceeds the five days for which mail servers retry. An older request_id is rejected.
 REQUEST_ID_WINDOW_MS = 7 * 24 * 3600 * 1000

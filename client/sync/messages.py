@@ -26,7 +26,7 @@ from mailraft.client.results import (
 from mailraft.client.sync.bodies import BodyCalls
 from mailraft.client.sync.flags import FlagCalls
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
-from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire import bodies, errors, feature_levels, limits
 
 # A node serves no other client while it reads the messages of one request.
 _IDS_PER_READ = 200
@@ -164,6 +164,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         *,
         page_token: str = "",
         view: MessageView = MessageView.BASIC,
+        body_page_bytes: int = 0,
         **args: Unpack[ReadArgs],
     ) -> Page:
         """Return one page of messages, selected by at most 1,000 ids or by UIDs of one mailbox.
@@ -171,6 +172,9 @@ class MessageCalls(BodyCalls, FlagCalls):
         Messages come in the order of the ids, or in UID order. If the response is full, continue
         with the page's next_page_token. Unknown ids are listed in Page.not_found_ids, and unknown
         UIDs are skipped.
+
+        With `body_page_bytes`, the page also has the bodies of messages of up to 256 KiB, and ends
+        at about that size, or at 1 MiB. Read them with Page.decode_body.
 
         Raises MailboxNotFoundError or UidValidityMismatchError.
         """
@@ -180,6 +184,9 @@ class MessageCalls(BodyCalls, FlagCalls):
             view=message_pb2.MessageView.ValueType(view),
             page_token=page_token,
         )
+        if body_page_bytes:
+            request.body_page_bytes = min(body_page_bytes, limits.BODY_PAGE_MAX_BYTES)
+            request.accept_zstd, request.accept_dictionary = True, bodies.MAIL_DICTIONARY
         response: message_service_pb2.BatchGetMessagesResponse = self._read(request, args)
         return Page(
             response.messages,
@@ -187,7 +194,35 @@ class MessageCalls(BodyCalls, FlagCalls):
             response.state,
             response.served,
             response.not_found_ids,
+            bodies=response.bodies,
+            highest_modseq=response.highest_modseq,
         )
+
+    def fetch_small_bodies(
+        self, account_id: str, message_ids: Sequence[str], **args: Unpack[ReadArgs]
+    ) -> dict[str, bytes]:
+        """Return the raw bytes of at most 1,000 messages by id, reading many with each call.
+
+        The result lacks the messages that exceed 256 KiB, do not exist or cannot be read, and all
+        messages if the node is older than 0.6.0. Use fetch_body for those, which reports the cause
+        of a failure. `deadline_s` applies to each page.
+        """
+        found: dict[str, bytes] = {}
+        page_token = ""
+        while message_ids:
+            page = self.get_messages(
+                account_id,
+                message_ids,
+                page_token=page_token,
+                body_page_bytes=limits.BODY_PAGE_MAX_BYTES,
+                **args,
+            )
+            for index, message in enumerate(page.messages):
+                if (raw := page.decode_body(index)) is not None:
+                    found[message.id] = raw
+            if not (page_token := page.next_page_token):
+                break
+        return found
 
     def iter_selected_messages(
         self,

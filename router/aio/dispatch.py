@@ -217,8 +217,9 @@ class Dispatcher:
         try:
             if not cold_reads.may_defer(request):
                 return await self._call_shard(method, request, end_s)
-            with cold_reads.DeferredColdRead(request):
-                return await self._call_shard(method, request, end_s)
+            if not cold_reads.is_bulk_read(request):
+                with cold_reads.DeferredColdRead(request):
+                    return await self._call_shard(method, request, end_s)
             return await self._call_shard(method, request, end_s, is_cold=True)
         except errors.CommitUnknownError as error:
             raise make_commit_unknown(error, getattr(request, "request_id", b"")) from None

@@ -62,8 +62,9 @@ class BlockingDispatcher:
     def unary(self, method: ApiMethod, request: Any, end_s: float) -> Any:
         """Send a unary request and return its response, retrying until the deadline `end_s`."""
         if cold_reads.may_defer(request):
-            with cold_reads.DeferredColdRead(request):
-                return self._call_shard(method, request, end_s)
+            if not cold_reads.is_bulk_read(request):
+                with cold_reads.DeferredColdRead(request):
+                    return self._call_shard(method, request, end_s)
             return self._call_shard(method, request, end_s, is_cold=True)
         if method.route is not Route.EVERY_SHARD or not self._direct:
             return self._call_shard(method, request, end_s)

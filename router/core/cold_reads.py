@@ -13,14 +13,28 @@ from types import TracebackType
 from mailraft.router.core.attempts import Destination
 from mailraft.router.core.methods import Duration
 from mailraft.v1.blob_pb2 import DownloadBlobRequest, GetBlobRequest
-from mailraft.wire import errors
+from mailraft.v1.message_service_pb2 import BatchGetMessagesRequest
+from mailraft.wire import errors, limits
 
-_BODY_READS = (GetBlobRequest, DownloadBlobRequest)
+_BODY_READS = (GetBlobRequest, DownloadBlobRequest, BatchGetMessagesRequest)
 
 
 def may_defer(request: object) -> bool:
     """Return whether a request reads a body, and its sender does not handle a deferral itself."""
+    if isinstance(request, BatchGetMessagesRequest) and not request.body_page_bytes:
+        return False
     return isinstance(request, _BODY_READS) and not request.defer_cold_read
+
+
+def is_bulk_read(request: object) -> bool:
+    """Return whether a request reads so many bodies that it is treated as a cold read at once.
+
+    In a batch, it would delay the short calls of other users even if its bodies are local.
+    """
+    return (
+        isinstance(request, BatchGetMessagesRequest)
+        and request.body_page_bytes > limits.BODY_IN_PAGE_MAX_BYTES
+    )
 
 
 def to_cold_destination(destination: Destination) -> Destination:

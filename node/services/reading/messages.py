@@ -20,7 +20,8 @@ from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import mailboxes
-from mailraft.node.services.reading.headers import PAGE_MESSAGES_MAX, HeaderReader
+from mailraft.node.services.reading.headers import HEADER_MAX_BYTES, PAGE_MESSAGES_MAX, HeaderReader
+from mailraft.node.services.reading.page_bodies import PageBodyReader, fits_in_page
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import compile_filter
 from mailraft.node.services.reading.summaries import SummaryCache
@@ -94,17 +95,25 @@ async def BatchGetMessages(
             (index, _find_by_id(snapshot.view, request.account_id, ids[index])) for index in indexes
         )
     else:
+        number = validate.parse_mailbox_id(request.messages.uid_set.mailbox_id)
+        mailbox = queries.get_mailbox(snapshot.view, request.account_id, number)
+        converter.add_mailbox(mailbox)
+        response.highest_modseq = mailbox.highest_modseq
+        count = PAGE_MESSAGES_MAX if message_view == convert.HEADER else limits.PAGE_SIZE_MAX
         matches, next_position = queries.get_messages_by_uid(
             snapshot.view,
             request.account_id,
-            validate.parse_mailbox_id(request.messages.uid_set.mailbox_id),
+            number,
             request.messages.uid_set.uid_validity,
             [(max(low, first), high) for low, high in ranges if high >= first],
-            PAGE_MESSAGES_MAX if message_view == convert.HEADER else limits.PAGE_SIZE_MAX,
+            limits.BODY_PAGE_MESSAGES_MAX if request.body_page_bytes else count,
         )
-    rows: Iterable[_IndexedMessage] = (
-        (index, record and converter.to_proto(record)) for index, record in matches
-    )
+    rows: Iterable[_IndexedMessage]
+    if request.body_page_bytes:
+        rows, cut = await _add_bodies(matches, converter, snapshot, request, response, call)
+        next_position = cut or next_position
+    else:
+        rows = ((index, record and converter.to_proto(record)) for index, record in matches)
     if message_view == convert.HEADER:
         rows, cut = await _add_headers(
             rows, HeaderReader(snapshot.replica, request.account_id, call)
@@ -119,11 +128,47 @@ async def BatchGetMessages(
             next_position = index
             break
         response.messages.append(message)
+    del response.bodies[len(response.messages) :]
     if next_position:
         response.next_page_token = tokens.encode_page_token(
             ("BatchGetMessages", *token_scope), _UID.pack(next_position)
         )
     return response
+
+
+async def _add_bodies(
+    matches: Iterable[tuple[int, record_pb2.MessageRecord | None]],
+    converter: convert.MessageConverter,
+    snapshot: read_levels.AccountReadView,
+    request: pb.BatchGetMessagesRequest,
+    response: pb.BatchGetMessagesResponse,
+    call: HandlerCall,
+) -> tuple[list[_IndexedMessage], int]:
+    """Add the bodies of as many messages as one page may hold to the response.
+
+    Returns those messages and the index or UID of the next message, which is 0 if all were
+    processed.
+    """
+    rows: list[_IndexedMessage] = []
+    located: dict[int, queries.BodyRow] = {}
+    left_bytes, cut = min(request.body_page_bytes, limits.BODY_PAGE_MAX_BYTES), 0
+    header_max_bytes = HEADER_MAX_BYTES if converter.message_view == convert.HEADER else 0
+    for index, record in matches:  # The view is valid only until the first await.
+        message = None
+        if record is not None:
+            message, size_bytes = converter.to_proto(record), record.size_bytes
+            left_bytes -= message.ByteSize() + min(size_bytes, header_max_bytes)
+            left_bytes -= size_bytes if fits_in_page(size_bytes) else 0
+            if located and (left_bytes < 0 or len(located) == limits.BODY_PAGE_MESSAGES_MAX):
+                cut = index
+                break
+            located[index] = queries.locate_body(snapshot.view, record)
+        rows.append((index, message))
+    await PageBodyReader(snapshot.replica, request, call).add_to(response, list(located.values()))
+    if len(response.bodies) < len(located):
+        cut = list(located)[len(response.bodies)]
+        rows = [each for each in rows if each[0] < cut]
+    return rows, cut
 
 
 async def _add_headers(

@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from mailraft.v1 import common_pb2 as _common_pb2
+from mailraft.v1 import delivery_pb2 as _delivery_pb2
 from mailraft.v1 import message_pb2 as _message_pb2
 from mailraft.v1 import search_pb2 as _search_pb2
 import builtins as _builtins
@@ -147,10 +148,23 @@ class BatchGetMessagesRequest(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    BODY_PAGE_BYTES_FIELD_NUMBER: _builtins.int
+    ACCEPT_ZSTD_FIELD_NUMBER: _builtins.int
+    ACCEPT_DICTIONARY_FIELD_NUMBER: _builtins.int
+    DEFER_COLD_READ_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     view: _message_pb2.MessageView.ValueType
     page_token: _builtins.str
     """The next_page_token of the previous response, if that response was incomplete."""
+    body_page_bytes: _builtins.int
+    """If this is not 0, the response also has `bodies`. A page then has at most 250 messages, which
+    with their uncompressed bodies take about this many bytes at most. The first message always
+    fits, and a value above 1 MiB counts as 1 MiB. Nodes before 0.6.0 ignore it.
+    """
+    accept_zstd: _builtins.bool
+    """As in GetBlobRequest. These fields apply to `bodies`."""
+    accept_dictionary: _builtins.int
+    defer_cold_read: _builtins.bool
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -167,10 +181,14 @@ class BatchGetMessagesRequest(_message.Message):
         messages: _common_pb2.MessageSelector | None = ...,
         view: _message_pb2.MessageView.ValueType = ...,
         page_token: _builtins.str = ...,
+        body_page_bytes: _builtins.int = ...,
+        accept_zstd: _builtins.bool = ...,
+        accept_dictionary: _builtins.int = ...,
+        defer_cold_read: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "messages", b"messages", "page_token", b"page_token", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_dictionary", b"accept_dictionary", "accept_zstd", b"accept_zstd", "account_id", b"account_id", "body_page_bytes", b"body_page_bytes", "defer_cold_read", b"defer_cold_read", "messages", b"messages", "page_token", b"page_token", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -185,9 +203,13 @@ class BatchGetMessagesResponse(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     NOT_FOUND_IDS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    BODIES_FIELD_NUMBER: _builtins.int
+    HIGHEST_MODSEQ_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     next_page_token: _builtins.str
     """Not empty if the response was full before all messages were returned."""
+    highest_modseq: _builtins.int
+    """For a selection by UID: the HIGHESTMODSEQ of the mailbox. Nodes before 0.6.0 do not set it."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -200,6 +222,10 @@ class BatchGetMessagesResponse(_message.Message):
     def not_found_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a selection by ID: the IDs that do not exist. UIDs that do not exist are ignored."""
 
+    @_builtins.property
+    def bodies(self) -> _containers.RepeatedCompositeFieldContainer[Global___MessageBody]:
+        """With body_page_bytes: one entry for each of `messages`, in the same order."""
+
     def __init__(
         self,
         *,
@@ -208,14 +234,46 @@ class BatchGetMessagesResponse(_message.Message):
         messages: _abc.Iterable[_message_pb2.Message] | None = ...,
         not_found_ids: _abc.Iterable[_builtins.str] | None = ...,
         next_page_token: _builtins.str = ...,
+        bodies: _abc.Iterable[Global___MessageBody] | None = ...,
+        highest_modseq: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "next_page_token", b"next_page_token", "not_found_ids", b"not_found_ids", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies", b"bodies", "highest_modseq", b"highest_modseq", "messages", b"messages", "next_page_token", b"next_page_token", "not_found_ids", b"not_found_ids", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BatchGetMessagesResponse: _TypeAlias = BatchGetMessagesResponse  # noqa: Y015
+
+@_typing.final
+class MessageBody(_message.Message):
+    """The bytes of one message in a page of BatchGetMessages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTENT_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    sha256: _builtins.bytes
+    """The 32-byte SHA-256 hash of the uncompressed bytes. Zstd.sha256 is not set."""
+    @_builtins.property
+    def content(self) -> _delivery_pb2.Content:
+        """Absent if the message exceeds 256 KiB, was uploaded in several parts, or cannot be read at
+        present. Use BlobService in that case, which also reports the cause of a failure.
+        """
+
+    def __init__(
+        self,
+        *,
+        content: _delivery_pb2.Content | None = ...,
+        sha256: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "sha256", b"sha256"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MessageBody: _TypeAlias = MessageBody  # noqa: Y015
 
 @_typing.final
 class BatchGetThreadsRequest(_message.Message):
