@@ -27,6 +27,20 @@ class Pacer:
             self._slice_end_s = time.monotonic() + TIME_SLICE_S
 
 
+class SharedPacer(Pacer):
+    """Makes concurrent tasks take turns, with one time slice in an iteration of the event loop."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._queue = asyncio.Lock()
+
+    async def checkpoint(self) -> None:
+        """Wait behind the other tasks if the current time slice is used up."""
+        if time.monotonic() >= self._slice_end_s:
+            async with self._queue:
+                await super().checkpoint()
+
+
 async def iterate_paced(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over the items, and yield to the event loop after each time slice."""
     pacer = Pacer()

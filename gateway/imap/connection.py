@@ -32,6 +32,7 @@ from mailraft.gateway.mailboxes.imap_errors import (
     from_store_error,
     replace_unprintable,
 )
+from mailraft.gateway.mailboxes.read_ahead import DownloadBudget
 from mailraft.gateway.sessions.login_state import LoginState, ProtocolLogins
 
 if TYPE_CHECKING:
@@ -75,6 +76,7 @@ class ImapServerState:
     keywords: WeakValueDictionary[tuple[str, MailboxKey], set[str]] = field(
         default_factory=WeakValueDictionary
     )
+    downloads: DownloadBudget = field(default_factory=DownloadBudget)
 
 
 class ImapConnection(MailboxSession):
@@ -96,6 +98,7 @@ class ImapConnection(MailboxSession):
         self.account, self.incarnation = "", ""
         self.ended = False
         self.tag = ""  # This is the tag of the running command.
+        self._command_start_s, self.has_last_command_failed = 0.0, False
         # This is true while the server waits for input and no response is partly sent.
         self.waiting = False
         # This callback runs after the tagged response was sent, to start TLS or compression.
@@ -261,13 +264,13 @@ class ImapConnection(MailboxSession):
 
     async def _serve_command(self) -> None:
         """Read a command, run it, and send its tagged response."""
-        tag = "*"
+        self.tag = "*"
         try:
             pieces = await self._read_command()
             self.waiting = False
             if pieces == [b""]:
                 raise BadError("Missing or invalid command tag")
-            tag = self.tag = parser.parse_tag(pieces)
+            self.tag = parser.parse_tag(pieces)
             command = await parser.parse_paced(pieces, self.utf8)
             del pieces  # Free the literals.
             text = await self._execute(command)
@@ -276,22 +279,37 @@ class ImapConnection(MailboxSession):
         except ByeError:
             raise
         except ImapError as error:
-            self._send_error(tag, error)
+            self._send_error(self.tag, error)
             self._consecutive_errors += isinstance(error, BadError)
             if self._consecutive_errors > settings.INVALID_COMMANDS_MAX:
                 raise ByeError("Too many invalid commands") from None
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError as error:
-            self._send_error(tag, from_store_error(error))
+            self._send_error(self.tag, from_store_error(error))
         else:
-            self._consecutive_errors = 0
-            self._send_tagged(tag, f"OK {text}")
-            self.shared.metrics.responses.labels("OK").inc()
+            self._send_ok(text)
             if self.after_response is not None:
                 await self.out.flush()
                 callback, self.after_response = self.after_response, None
                 await callback()
+
+    def continue_with_pipelined_fetch(self, text: str, next_tag: str) -> None:
+        """Complete the running FETCH with OK, and make the next buffered line the running one."""
+        self._record_duration("Fetch")
+        self._send_ok(text)
+        if self._end_reason:
+            raise ByeError(self._end_reason)
+        self.reader.skip_line()
+        self.tag, self._command_start_s = next_tag, time.monotonic()
+
+    def _record_duration(self, name: str) -> None:
+        self.shared.metrics.commands.labels(name).observe(time.monotonic() - self._command_start_s)
+
+    def _send_ok(self, text: str) -> None:
+        self._consecutive_errors, self.has_last_command_failed = 0, False
+        self._send_tagged(self.tag, f"OK {text}")
+        self.shared.metrics.responses.labels("OK").inc()
 
     def _send_tagged(self, tag: str, response: str) -> None:
         self._correct_highest_modseq()
@@ -303,13 +321,14 @@ class ImapConnection(MailboxSession):
 
     def _send_error(self, tag: str, error: ImapError) -> None:
         self._send_tagged(tag, f"{error.status} {error.format_response_text()}")
+        self.has_last_command_failed = True
         outcome = error.code if error.code == "UNAVAILABLE" else error.status
         self.shared.metrics.responses.labels(outcome).inc()
 
     async def _execute(self, command: c.Command) -> str:
         if not self.account and not isinstance(command, _BEFORE_LOGIN):
             raise BadError("Command is not allowed before login")
-        start_s = time.monotonic()
+        self._command_start_s = time.monotonic()
         if self.selected is not None:
             self.selected.sole_changes = ()
         handler = self.shared.handlers[type(command)]
@@ -340,8 +359,5 @@ class ImapConnection(MailboxSession):
             if removes and "QRESYNC" in self.enabled:
                 text = f"[HIGHESTMODSEQ {self.selected.synchronized_modseq}] {text}"
         if not isinstance(command, c.IdleCommand):
-            duration = self.shared.metrics.commands.labels(
-                type(command).__name__.removesuffix("Command")
-            )
-            duration.observe(time.monotonic() - start_s)
+            self._record_duration(type(command).__name__.removesuffix("Command"))
         return text

@@ -90,13 +90,16 @@ class MailboxSession:
                 await self._send_pending_fetch_responses()
         return text
 
-    async def send_updates(self, expunges: bool, *, flag_changes: bool = True) -> None:
+    async def send_updates(
+        self, expunges: bool, *, flag_changes: bool = True, highest_modseq: int = 0
+    ) -> None:
         """Read the changes of the selected mailbox and send the untagged responses for them.
 
         Expunges and flag changes that are not allowed now stay pending for a later call.
+        `highest_modseq` is as in `SelectedMailbox.read_changes`.
         """
         selected = self.require_selected()
-        changes = await selected.read_changes(self.mail)
+        changes = await selected.read_changes(self.mail, highest_modseq)
         await self.announce_keywords()
         pacer = Pacer()  # Each step takes milliseconds in a large mailbox with many UID gaps.
         selected.pending_expunges = uids.unite(selected.pending_expunges, changes.vanished)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from mailraft.client import AsyncClient, MessageView, errors
-from mailraft.common.pacing import Pacer
+from mailraft.common.pacing import Pacer, SharedPacer
 from mailraft.gateway.mailboxes.line_ends import CrlfLayout
 from mailraft.gateway.mailboxes.section_spec import SectionSpec
 from mailraft.mime.fields import find_body
@@ -27,22 +27,12 @@ ByteRange = tuple[int, int]
 """The offset and the length of a byte range."""
 
 
-class _SharedPacer:
-    """Makes concurrent tasks share one time slice per event loop iteration."""
-
-    def __init__(self) -> None:
-        self._pacer, self._lock = Pacer(), asyncio.Lock()
-
-    async def checkpoint(self) -> None:
-        async with self._lock:
-            await self._pacer.checkpoint()
-
-
 class MessageContent:
     """The bytes of one message, fetched from the store on demand and with CRLF line endings.
 
     Sizes and offsets count a CR before each LF, whether or not it is stored. Long computations on
-    the message await `checkpoint` between their steps.
+    the message await `checkpoint` between their steps. `stored` is the whole message, if a page
+    has provided it.
     """
 
     def __init__(
@@ -50,16 +40,17 @@ class MessageContent:
         client: AsyncClient,
         account: str,
         message: message_pb2.Message,
-        pacer: _SharedPacer | None = None,
+        pacer: Pacer | None = None,
+        stored: bytes | None = None,
     ) -> None:
         self._client, self._account, self.message = client, account, message
-        self.checkpoint = (pacer or _SharedPacer()).checkpoint
+        self.checkpoint = (pacer or Pacer()).checkpoint
         self._is_small = message.size_bytes <= SINGLE_READ_MAX_BYTES
         # The leading bytes that have already been read.
         self._prefix = convert_to_crlf(message.header)
         self._header: bytes | None = None
         self._converted: bytes | None = None
-        self._stored: bytes | None = None
+        self._stored = stored
         self._layout: CrlfLayout | None = None
 
     @property
@@ -83,6 +74,8 @@ class MessageContent:
         """Return `count` bytes of the message from offset `start`. The range must be within it."""
         if start + count <= len(self._prefix):
             return self._prefix[start : start + count]
+        if self._is_small and count:
+            return (await self._read_all())[start : start + count]
         return b"".join([each async for each in self.iter_chunks(start, count)])
 
     async def read_part_header(self, part: blob_pb2.BodyPart) -> bytes:
@@ -246,8 +239,8 @@ async def read_each(
     HEADER are read first, so that headers and sizes need no body, which may be in cold storage.
     """
     if add_headers:
-        await _add_headers(client, account, messages)
-    pacer = _SharedPacer()
+        await load_headers(client, account, messages)
+    pacer = SharedPacer()
     contents = [MessageContent(client, account, each, pacer) for each in messages]
     results = await asyncio.gather(*map(read, contents), return_exceptions=True)
     pairs = []
@@ -259,9 +252,10 @@ async def read_each(
     return pairs
 
 
-async def _add_headers(
+async def load_headers(
     client: AsyncClient, account: str, messages: Sequence[message_pb2.Message]
 ) -> None:
+    """Add the fields of the view HEADER to messages that were read in another view."""
     by_id, token = {each.id: each for each in messages}, ""
     while by_id:
         page = await client.get_messages(

@@ -33,7 +33,7 @@ def is_bulk_read(request: object) -> bool:
     """
     return (
         isinstance(request, BatchGetMessagesRequest)
-        and request.body_page_bytes > limits.BODY_IN_PAGE_MAX_BYTES
+        and request.body_page_bytes >= limits.BODY_IN_PAGE_MAX_BYTES
     )
 
 

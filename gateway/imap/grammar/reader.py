@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 
 from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.spool import Spool, SpoolFullError
@@ -50,6 +50,7 @@ class CommandReader:
         self._inflate: zlib._Decompress | None = None
         self._idle_s: float | None = None
         self._pacer = Pacer()
+        self.command_line = b""  # This is the last command's first line, if more input followed.
 
     def decompress(self) -> None:
         """Decompress all further input with DEFLATE (RFC 4978)."""
@@ -59,6 +60,17 @@ class CommandReader:
     def pending(self) -> bool:
         """Whether the buffer holds input that has not been consumed yet."""
         return bool(self._buffer)
+
+    def peek_lines(self) -> Iterator[bytes]:
+        """Yield the complete lines in the buffer without their endings, and do not consume them."""
+        start = 0
+        while (end := self._buffer.find(b"\n", start)) >= 0:
+            yield bytes(self._buffer[start:end]).removesuffix(b"\r")
+            start = end + 1
+
+    def skip_line(self) -> None:
+        """Consume the first line that `peek_lines` yields."""
+        del self._buffer[: self._buffer.index(b"\n") + 1]
 
     async def _fill(self) -> None:
         if self._inflate is not None:
@@ -174,6 +186,7 @@ class CommandReader:
         try:
             read_line, too_long = await self._read_bounded_line(line_max_bytes)
             first_line, line_remaining_bytes = read_line, line_max_bytes
+            self.command_line = first_line if self.pending else b""
             literal_max_bytes = remaining_bytes = literals_max_bytes
             if _APPEND.match(read_line):
                 literal_max_bytes = min(message_max_bytes, limits.UPLOAD_MAX_BYTES)

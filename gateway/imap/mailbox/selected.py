@@ -94,15 +94,19 @@ class SelectedMailbox:
         if {each.modseq for each in changes} == {self.modseq + 1}:
             self.sole_changes = changes
 
-    async def read_changes(self, mail: AsyncClient) -> MailboxChanges:
+    async def read_changes(self, mail: AsyncClient, highest_modseq: int = 0) -> MailboxChanges:
         """Read the changes to the mailbox since the previous call, with a read at the level LEASE.
 
         The result includes every write that was acknowledged before this call. Raises ByeError if
         the mailbox or the account was deleted, or if the change history has expired.
+
+        If the running command has already read the HIGHESTMODSEQ at the level LEASE, it can pass
+        that as `highest_modseq`. An unchanged mailbox then needs no request.
         """
         changes = MailboxChanges()
         try:
-            await self._collect_new_changes(mail, changes)
+            if not highest_modseq or highest_modseq != self.modseq:
+                await self._collect_new_changes(mail, changes)
         except errors.StateTooOldError:
             # This occurs after a restore, or after weeks without a command. The client reconnects
             # and resynchronizes.
@@ -286,13 +290,15 @@ class SelectedMailbox:
         for batch in uids.split_into_batches(ranges, limits.MESSAGES_PER_COMMAND_MAX):
             yield from self.to_uid_sets(batch)
 
-    def to_uid_sets(self, ranges: uids.Ranges) -> list[common_pb2.UidSet]:
-        """Convert UID ranges to as few UidSet messages as the store's request limit allows."""
+    def to_uid_sets(
+        self, ranges: uids.Ranges, ranges_max: int = RANGES_MAX
+    ) -> list[common_pb2.UidSet]:
+        """Convert UID ranges to as few UidSet messages as a limit on their ranges allows."""
         return [
             common_pb2.UidSet(
                 mailbox_id=self.mailbox_id,
                 uid_validity=self.uid_validity,
-                ranges=uids.to_flat(ranges[offset : offset + RANGES_MAX]),
+                ranges=uids.to_flat(ranges[offset : offset + ranges_max]),
             )
-            for offset in range(0, len(ranges), RANGES_MAX)
+            for offset in range(0, len(ranges), ranges_max)
         ]

@@ -1,0 +1,67 @@
+"""Reads the pages of a download ahead of the client, within a memory limit for all connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from mailraft.client import Page
+from mailraft.common.pacing import SharedPacer
+from mailraft.v1 import common_pb2
+from mailraft.wire import limits
+
+DOWNLOADS_MAX: Final = 32  # This many downloads of a server can have full pages at a time.
+FULL_PAGE_BYTES: Final = limits.BODY_PAGE_MAX_BYTES
+SMALL_PAGE_BYTES: Final = limits.BODY_IN_PAGE_MAX_BYTES
+ONE_BODY_BYTES: Final = 1  # The first message of a page always fits.
+
+PageReader = Callable[[common_pb2.UidSet, str, int], Awaitable[Page]]
+"""A function that reads a page, given its messages, its token and the bytes for its bodies."""
+
+
+class DownloadBudget:
+    """The memory and the time on the event loop that the downloads of a server share.
+
+    No download waits for memory, because stalled clients may hold all of it. A download that gets
+    none reads one small page at a time.
+    """
+
+    def __init__(self) -> None:
+        self._free = DOWNLOADS_MAX
+        self.pacer = SharedPacer()
+
+    @contextmanager
+    def reserve(self) -> Iterator[int]:
+        """Reserve memory for the duration of the block, and yield the allowed size of a page."""
+        count = min(self._free, 1)
+        self._free -= count
+        try:
+            yield FULL_PAGE_BYTES if count else SMALL_PAGE_BYTES
+        finally:
+            self._free += count
+
+
+async def iter_pages(
+    read: PageReader, uid_sets: Iterable[common_pb2.UidSet], page_bytes: int
+) -> AsyncGenerator[Page, None]:
+    """Yield all pages of the messages. After a full page, the next is read in the background."""
+    ahead: asyncio.Future[Page] | None = None
+    try:
+        for uid_set in uid_sets:
+            token = ""
+            while True:
+                page = await (ahead or read(uid_set, token, page_bytes))
+                ahead, token = None, page.next_page_token
+                # A node before 0.6.0 returns no bodies, and ignores the size of the page.
+                if token and page_bytes == FULL_PAGE_BYTES and page.bodies:
+                    ahead = asyncio.ensure_future(read(uid_set, token, page_bytes))
+                    await asyncio.sleep(0)  # This sends the request.
+                yield page
+                if not token:
+                    break
+    finally:
+        if ahead is not None:
+            ahead.cancel()
+            await asyncio.gather(ahead, return_exceptions=True)
