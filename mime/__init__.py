@@ -24,6 +24,9 @@ Body:
   preview           builds the preview of a message, and detects attachments
   line_ends         converts bare LF to CRLF
 
+IMAP:
+  imap              formats ENVELOPE and BODYSTRUCTURE
+
 Comparison and names:
   folding           normalizes text for searching
   collation         builds sort keys

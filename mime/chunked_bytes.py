@@ -6,7 +6,7 @@ import builtins
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import Final, Self
+from typing import Final
 
 # Two chunks are cached: the one being read, and the next one for lookahead.
 _CACHED_CHUNKS_MAX: Final = 2
@@ -28,9 +28,9 @@ class ChunkedBytes:
         self._load_chunk = load_chunk
         self._cache: dict[int, bytes] = {}  # The most recently used chunk is last.
 
-    @classmethod
-    def from_bytes(cls, raw: bytes) -> Self:
-        return cls([len(raw)], lambda _: raw)
+    @staticmethod
+    def from_bytes(raw: bytes) -> ChunkedBytes:
+        return _SingleChunk(raw)
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -72,6 +72,15 @@ class ChunkedBytes:
             previous_byte = chunk[last - 1]
         return count + (previous_byte not in (_CR, _LF))
 
+    def count_bare_line_feeds(self, begin: int, end: int) -> int:
+        """Count the LFs in a range that do not follow a CR, which may precede the range."""
+        count, previous_byte = 0, self.read_byte(begin - 1) if begin else _LF
+        for _, chunk, first, last in self._iter_overlaps(begin, end):
+            count += chunk.count(b"\n", first, last) - chunk.count(b"\r\n", first, last)
+            count -= previous_byte == _CR and chunk[first] == _LF
+            previous_byte = chunk[last - 1]
+        return count
+
     def _iter_overlaps(self, begin: int, end: int) -> Iterator[tuple[int, bytes, int, int]]:
         """Yield each chunk that overlaps a byte range.
 
@@ -92,3 +101,26 @@ class ChunkedBytes:
             chunk = self._load_chunk(index)
         self._cache[index] = chunk
         return chunk
+
+
+class _SingleChunk(ChunkedBytes):
+    """Bytes that are in memory, as nearly all messages are, without the cost of finding a chunk."""
+
+    def __init__(self, raw: bytes) -> None:
+        self._starts, self._raw = [0, len(raw)], raw
+
+    def __getitem__(self, span: builtins.slice) -> bytes:
+        return self._raw[span]
+
+    def read_byte(self, offset: int) -> int:
+        return self._raw[offset]
+
+    def slice(self, begin: int, end: int) -> bytes:
+        return self._raw[begin:end]
+
+    def find(self, needle: bytes, begin: int, end: int) -> int:
+        return self._raw.find(needle, begin, end)
+
+    def _iter_overlaps(self, begin: int, end: int) -> Iterator[tuple[int, bytes, int, int]]:
+        if begin < end:
+            yield 0, self._raw, begin, end

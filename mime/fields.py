@@ -42,6 +42,9 @@ _AFTER_STRAY = (
 _EMPTY_LINE = re.compile(_LINE_END)
 _NO_FIELD = re.compile(rb"(?!" + _HEADER_LINE_START + rb"|" + _AFTER_STRAY + rb")")
 _LAST_LINE_END = re.compile(_LINE_END + _NO_FIELD.pattern)
+# Without a bare CR, this finds the same line much faster, because it starts with a fixed byte.
+_LAST_LINE_FEED = re.compile(rb"\n" + _NO_FIELD.pattern)
+_BARE_CR = re.compile(rb"\r[^\n]")
 
 # Groups are not repeated possessively, because Python before 3.11.5 includes the last, failed
 # repetition in the match.
@@ -61,7 +64,9 @@ def find_header_end(block: bytes) -> int:
     start = len(BYTE_ORDER_MARK) if block.startswith(BYTE_ORDER_MARK) else 0
     if _NO_FIELD.match(block, start):
         return start
-    last = _LAST_LINE_END.search(block, start)
+    last = _LAST_LINE_FEED.search(block, start)
+    if last is None or _BARE_CR.search(block, start, last.end()):
+        last = _LAST_LINE_END.search(block, start)
     return len(block) if last is None else last.end()
 
 

@@ -60,9 +60,15 @@ def _strip_marks(letter: str) -> str:
 _BASE_CHARACTERS = {
     code: plain for code in _ACCENTED_RANGES if (plain := _strip_marks(chr(code))) != chr(code)
 }
+# Translation is slow for each character, so it skips ASCII words. Text in other scripts is one run.
+_NON_ASCII_RUN = re.compile(r"[^\0-\x7f](?s:.{0,40})[^a-z]*+")
 # Chinese, Japanese and Korean text wraps within words, and spaces in it are optional.
 _CJK = "\u1100-\u11ff\u2e80-\u31ff\u3400-\u9fff\uac00-\ud7ff\uf900-\ufaff"
 _SPACE_IN_CJK = re.compile(rf" (?:(?<=[{_CJK}] )(?=[{_CJK}]|\Z)|(?<=\A )(?=[{_CJK}]))")
+
+
+def _strip_run(run: re.Match[str]) -> str:
+    return run[0].translate(_BASE_CHARACTERS)
 
 
 def fold_text(text: str) -> str:
@@ -75,11 +81,18 @@ def fold_text(text: str) -> str:
     if text.isascii():
         text = text.lower()
     else:
-        text = text.translate(_BASE_CHARACTERS)[:FOLDED_MAX_CHARS]
+        text = _NON_ASCII_RUN.sub(_strip_run, text)[:FOLDED_MAX_CHARS]
         text = unicodedata.normalize("NFKC", text).casefold()
     first, last = " " * text[:1].isspace(), " " * text[-1:].isspace()
     text = f"{first}{' '.join(text.split())}{last}"
     return text if text.isascii() else _SPACE_IN_CJK.sub("", text)
+
+
+def fold_and_strip(text: str) -> str:
+    """Normalize a text of any length for searching, without a space at either end."""
+    if text.isascii() and len(text) <= FOLDED_MAX_CHARS:
+        return " ".join(text.lower().split())
+    return "".join(fold_in_pieces(text)).strip(" ")
 
 
 def fold_in_pieces(text: str) -> Iterable[str]:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.encoded_words import decode_words
 from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
-from mailraft.mime.folding import fold_in_pieces
+from mailraft.mime.folding import fold_and_strip
 from mailraft.mime.parts import MimePart, parse_parts
 
 # Increase this whenever extract_searchable_text returns a different text for any message, including
@@ -55,26 +55,29 @@ class _LocatedPart(NamedTuple):
     attached: bool = False  # True for a message that is attached to another.
 
     def read_header(self) -> bytes:
-        return self.raw[self.part.header_offset_bytes :][: self.part.header_size_bytes]
+        return self.raw[self.part.header_offset_bytes : self.part.body_offset_bytes]
 
     def read_body(self) -> bytes:
-        return self.raw[self.part.body_offset_bytes :][: self.part.body_size_bytes]
+        start = self.part.body_offset_bytes
+        return self.raw[start : start + self.part.body_size_bytes]
 
     def decode_body(self) -> bytes:
         return transfer.decode_body(self.read_body(), self.part.encoding)
 
 
-def extract_searchable_text(raw: bytes) -> SearchableText:
-    """Return the header fields and body text of a message, decoded and folded for searching."""
-    raw = raw[:MESSAGE_MAX_BYTES]
-    parts = list(_walk_parts(raw))
-    fields = [(name, _fold_all(value)) for name, value in _iter_fields(parts[0])]
-    fields += [("", _fold_all(name)) for each in parts if (name := _find_file_name(each.part))]
+def extract_searchable_text(raw: bytes, root: MimePart | None = None) -> SearchableText:
+    """Return the header fields and body text of a message, decoded and folded for searching.
+
+    A caller that has already parsed the first MESSAGE_MAX_BYTES passes the result as `root`.
+    """
+    parts = list(_walk_parts(raw[:MESSAGE_MAX_BYTES], root))
+    fields = [(name, fold_and_strip(value)) for name, value in _iter_fields(parts[0])]
+    fields += [("", fold_and_strip(name)) for each in parts if (name := _find_file_name(each.part))]
     # TEXT includes the fields of MIME parts (RFC 9051 section 6.4.4). Without a name, they cannot
     # match a search for one field of the message.
     part_fields = (value for each in parts[1:] for _, value in _iter_fields(each))
-    fields += [("", _fold_all(value)) for value in islice(part_fields, FIELDS_MAX)]
-    return SearchableText(fields[:FIELDS_MAX], _fold_all("".join(_iter_body_text(parts))))
+    fields += [("", fold_and_strip(value)) for value in islice(part_fields, FIELDS_MAX)]
+    return SearchableText(fields[:FIELDS_MAX], fold_and_strip("".join(_iter_body_text(parts))))
 
 
 def extract_body_text(raw: bytes) -> str:
@@ -88,16 +91,12 @@ def extract_header_text(header: bytes, charset: str) -> SearchableText:
     `charset` is the result of `find_header_charset` for the whole message.
     """
     fields = _iter_fields(_LocatedPart(header, parse_parts(header).root), charset)
-    return SearchableText([(name, _fold_all(value)) for name, value in fields], "")
+    return SearchableText([(name, fold_and_strip(value)) for name, value in fields], "")
 
 
 def find_header_charset(raw: bytes) -> str:
     """Return the charset with which a search decodes a message's header if it is not UTF-8."""
     return _find_charset(parse_parts(raw[:MESSAGE_MAX_BYTES]).root)
-
-
-def _fold_all(text: str) -> str:
-    return "".join(fold_in_pieces(text)).strip(" ")
 
 
 def _iter_body_text(parts: list[_LocatedPart]) -> Iterator[str]:
@@ -111,10 +110,10 @@ def _iter_body_text(parts: list[_LocatedPart]) -> Iterator[str]:
             return
 
 
-def _walk_parts(raw: bytes) -> Iterator[_LocatedPart]:
+def _walk_parts(raw: bytes, root: MimePart | None = None) -> Iterator[_LocatedPart]:
     """Yield a message and all its nested parts, depth first."""
     remaining_bytes = REPARSED_MAX_BYTES
-    stack = [_LocatedPart(raw, parse_parts(raw).root)]
+    stack = [_LocatedPart(raw, root or parse_parts(raw).root)]
     while stack:
         located = stack.pop()
         yield located
@@ -163,7 +162,7 @@ def _iter_fields(message: _LocatedPart, charset: str = "") -> Iterator[tuple[str
         name, colon, value = line.partition(":")
         name = name.rstrip().lower()
         if colon and " " not in name:
-            yield name, decode_words(value)
+            yield name, decode_words(value) if "=?" in value else value
 
 
 def _find_file_name(part: MimePart) -> str:

@@ -268,6 +268,7 @@ MOVED_MODULES = {
     "gateway.imap.mailbox.uids": "gateway.mailboxes.uids",
     "gateway.imap.message.binary": "gateway.imap.message.decoded",
     "gateway.imap.message.content": "gateway.mailboxes.content",
+    "gateway.imap.message.envelope": "mime.imap.envelope",
     "gateway.imap.message.line_ends": "gateway.mailboxes.line_ends",
     "gateway.imap.once": "accounts.retry",
     "gateway.imap.search.records": "gateway.imap.search.sorting",

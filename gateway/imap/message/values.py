@@ -7,11 +7,11 @@ from datetime import UTC, datetime
 
 from mailraft.client import MessageView
 from mailraft.gateway.imap.grammar.output import NIL, format_string
-from mailraft.gateway.imap.message.envelope import format_envelope_paced
 from mailraft.gateway.imap.message.structure import format_body_structure
 from mailraft.gateway.mailboxes import flags
 from mailraft.gateway.mailboxes.content import MessageContent
 from mailraft.mime.dates import MONTH_ABBREVIATIONS
+from mailraft.mime.imap.envelope import format_envelope_paced
 from mailraft.v1 import message_pb2
 from mailraft.wire.derived_text import fold_field
 

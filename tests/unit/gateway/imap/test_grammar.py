@@ -16,10 +16,10 @@ from mailraft.gateway.imap.grammar.parser import parse
 from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import STAR
 from mailraft.gateway.imap.grammar.search import SearchKey
-from mailraft.gateway.imap.message.envelope import format_envelope_paced, parse_envelope_addresses
 from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError, ImapError
 from mailraft.gateway.mailboxes.section_spec import SectionSpec
 from mailraft.mime import utf7
+from mailraft.mime.imap.envelope import format_envelope_paced, parse_envelope_addresses
 
 COMMANDS = [
     b'a1 LOGIN "al\\"ice" secret',

@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable
 
-from mailraft.gateway.imap.grammar.output import NIL, format_list, format_nstring, format_string
 from mailraft.mime.addresses import parse_undecoded
+from mailraft.mime.imap.strings import NIL, format_list, format_nstring, format_string
 from mailraft.mime.raw_fields import read_first_values
 from mailraft.mime.steps import Steps, run_steps, run_steps_paced
 
@@ -21,6 +21,11 @@ EnvelopeAddress = tuple[bytes, bytes, bytes, bytes]
 
 An address with an empty host starts a group, and an entirely empty address ends the group.
 """
+
+
+def format_envelope(header: bytes) -> bytes:
+    """Return the ENVELOPE of a header."""
+    return run_steps(_format_envelope(header))
 
 
 async def format_envelope_paced(header: bytes, checkpoint: Callable[[], Awaitable[None]]) -> bytes:

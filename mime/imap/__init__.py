@@ -1,0 +1,1 @@
+"""The descriptions of a message in IMAP syntax, which both nodes and gateways compute."""
