@@ -95,6 +95,7 @@ from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.witness_disk import check_witness_space, compact_discarded_logs
+from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService, HandlerWrapper
 from mailraft.node.services.reading import pages
@@ -261,6 +262,7 @@ class NodeServer:
             metrics,
             enabled=options.search_index,
             cold_reader=self.cold_reader,
+            leaders=LeaderIndexClient(self.cluster, self._channels),
         )
         self._space.on_update = index.on_disk_space
         return index
@@ -591,7 +593,7 @@ class NodeServer:
         recovery_service_pb2_grpc.add_RecoveryServiceServicer_to_server(recovery, server)
         inspect_service_pb2_grpc.add_InspectServiceServicer_to_server(inspection, server)
         search_index_service_pb2_grpc.add_SearchIndexServiceServicer_to_server(
-            SearchIndexService(self.search_index), server
+            SearchIndexService(self.search_index, view), server
         )
         return peers
 

@@ -222,6 +222,9 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.SearchIndexService.ListSearchIndexes": (
             "operator tools report an older node as having no index"
         ),
+        "mailraft.internal.v1.SearchIndexService.ReadIndexChunks": (
+            "a follower parses the messages itself"
+        ),
         "mailraft.internal.v1.SearchIndexService.RebuildSearchIndexes": (
             "operator tools report an older node as having no index"
         ),

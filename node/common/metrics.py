@@ -138,6 +138,12 @@ class NodeMetrics:
             "Messages added to the search index.",
             registry=registry,
         )
+        self.index_parsed = Counter(
+            "mailraft_search_index_parsed_messages_total",
+            "Messages parsed for the search index. Others were copied from the leader or from an "
+            "identical message.",
+            registry=registry,
+        )
         self.index_lookups = Counter(
             "mailraft_search_index_lookups_total",
             "Pages of text searches, by outcome: used the index of the account, or unavailable.",

@@ -1,8 +1,8 @@
 """Encodes and searches chunks, which hold the folded text of consecutive messages of an account.
 
 A chunk covers a half-open range of message numbers, and the chunks of an account cover all numbers
-up to a limit without gaps. Bodies, header field values and header field names are compressed
-separately, so that a search decompresses only what it needs.
+up to a limit without gaps. Bodies, header field values, header field names and IMAP summaries are
+compressed separately, so that a reader decompresses only what it needs.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import enum
 import struct
 from array import array
 from collections.abc import Iterator, Sequence
-from itertools import accumulate
-from typing import NamedTuple
+from itertools import accumulate, pairwise
+from typing import NamedTuple, cast
 
 import zstandard
 
@@ -21,8 +21,8 @@ from mailraft.mime.message_text import SearchableText
 from mailraft.node.mailstore.queries.text_conditions import TextCondition
 from mailraft.node.search_index.checksums import add_checksum, strip_checksum
 
-# A chunk is full when it reaches either limit. Larger chunks compress better, but each new message
-# rewrites one chunk, and each candidate of a search decompresses one.
+# A chunk is full when it reaches either limit. Larger chunks compress better, but each purge
+# rewrites one chunk, and each candidate of a search decompresses one. Summaries do not count.
 CHUNK_BYTES = 64 * 1024
 CHUNK_MESSAGES = 256
 _COMPRESSION_LEVEL = 3
@@ -36,28 +36,42 @@ class TextPart(enum.IntEnum):
     BODY = 0
     FIELD_VALUES = 1
     FIELD_NAMES = 2
+    IMAP_SUMMARY = 3  # A serialized ImapSummary, which is empty if it is unknown.
 
 
 class StoredText(NamedTuple):
     """The folded text of one message in UTF-8, with one value for each TextPart."""
 
     number: int
-    fingerprint: (
-        int  # Identifies the content, to detect a number that was given to another message.
-    )
+    # Identifies the content, to detect a number that was given to another message.
+    fingerprint: int
     parts: tuple[bytes, ...]
 
+    @property
+    def size_bytes(self) -> int:
+        body, values, names, _ = self.parts
+        return len(body) + len(values) + len(names)
 
-def encode_text(number: int, fingerprint: int, text: SearchableText) -> StoredText:
-    values = "".join(value + _FIELD_SEPARATOR for _, value in text.fields)
-    names = "".join(name + _FIELD_SEPARATOR for name, _ in text.fields)
-    return StoredText(number, fingerprint, tuple(map(_encode, (text.body, values, names))))
+
+def compute_fingerprint(sha256: bytes) -> int:
+    return int.from_bytes(sha256[:8])
+
+
+def encode_text(
+    number: int, fingerprint: int, text: SearchableText, summary: bytes = b""
+) -> StoredText:
+    names, values = zip(*text.fields, ("", ""), strict=True)
+    parts = map(_encode, (text.body, _FIELD_SEPARATOR.join(values), _FIELD_SEPARATOR.join(names)))
+    return StoredText(number, fingerprint, (*parts, summary))
 
 
 def measure_fill(texts: Sequence[StoredText]) -> float:
     """Return the fraction of a chunk that the texts would fill."""
-    size_bytes = sum(len(part) for each in texts for part in each.parts)
-    return max(size_bytes / CHUNK_BYTES, len(texts) / CHUNK_MESSAGES)
+    return _compute_fill(sum(each.size_bytes for each in texts), len(texts))
+
+
+def _compute_fill(size_bytes: int, count: int) -> float:
+    return max(size_bytes / CHUNK_BYTES, count / CHUNK_MESSAGES)
 
 
 class ChunkRow(NamedTuple):
@@ -72,7 +86,7 @@ def encode_chunk(account: int, first: int, end: int, texts: Sequence[StoredText]
     """Encode the texts of all indexed messages with first <= number < end, in ascending order."""
     directory = _RANGE.pack(first, end, len(texts))
     directory += array("Q", [each.number for each in texts]).tobytes()
-    directory += array("I", [each.fingerprint for each in texts]).tobytes()
+    directory += array("Q", [each.fingerprint for each in texts]).tobytes()
     compressor, frames = zstandard.ZstdCompressor(level=_COMPRESSION_LEVEL), []
     for part in TextPart:
         pieces = [each.parts[part] for each in texts]
@@ -88,7 +102,7 @@ def pack_chunks(account: int, first: int, end: int, texts: list[StoredText]) -> 
         if size_bytes >= CHUNK_BYTES or position - start >= CHUNK_MESSAGES:
             yield encode_chunk(account, first, text.number, texts[start:position])
             first, start, size_bytes = text.number, position, 0
-        size_bytes += sum(map(len, text.parts))
+        size_bytes += text.size_bytes
     yield encode_chunk(account, first, end, texts[start:])
 
 
@@ -108,7 +122,7 @@ class TextQuery:
 class Chunk:
     """A chunk that was read from the index. Its methods raise IndexDamagedError.
 
-    `frames` may omit the last parts if they are not going to be used.
+    `frames` may omit the last parts, or hold None for parts, if they are not going to be used.
     """
 
     def __init__(
@@ -122,12 +136,26 @@ class Chunk:
         self.first: int
         self.end: int
         self.first, self.end, count = _RANGE.unpack_from(data)
-        numbers_end = _RANGE.size + 8 * count
-        self.numbers = array("Q", data[_RANGE.size : numbers_end])
-        self._words = array("I", data[numbers_end:])
-        self.fingerprints = self._words[:count]
+        offsets_start = _RANGE.size + 16 * count
+        identities = array("Q", data[_RANGE.size : offsets_start])
+        self.numbers, self.fingerprints = identities[:count], identities[count:]
+        self._offsets = array("I", data[offsets_start:])
+        self._directory = directory
         self._frames, self._decompressor = frames, decompressor
         self._decompressed: dict[TextPart, bytes] = {}
+
+    def measure_fill(self) -> float:
+        """Return how full the chunk is, as a fraction. This needs no frame."""
+        count = len(self.numbers)
+        return _compute_fill(sum(self._offsets[count : -1 : count + 1]), count)
+
+    def to_row(self) -> ChunkRow:
+        """Return the chunk as it is stored, after verifying its frames."""
+        for frame in self._frames:
+            strip_checksum(frame, self.first)
+        return ChunkRow(
+            self.first, cast("bytes", self._directory), cast("list[bytes]", self._frames)
+        )
 
     def read_part(self, part: TextPart) -> bytes:
         """Return one part of all messages, concatenated."""
@@ -136,13 +164,14 @@ class Chunk:
             self._decompressed[part] = self._decompressor.decompress(frame)
         return self._decompressed[part]
 
+    def read_values(self, part: TextPart) -> list[bytes]:
+        """Return one part of each message."""
+        data = self.read_part(part)
+        return [data[start:end] for start, end in pairwise(self._get_offsets(part))]
+
     def read_texts(self) -> list[StoredText]:
-        return [
-            StoredText(number, fingerprint, tuple(self._slice(part, position) for part in TextPart))
-            for position, (number, fingerprint) in enumerate(
-                zip(self.numbers, self.fingerprints, strict=True)
-            )
-        ]
+        parts = zip(*map(self.read_values, TextPart), strict=True)
+        return list(map(StoredText, self.numbers, self.fingerprints, parts))
 
     def search(self, query: TextQuery) -> list[int]:
         """Return the numbers of the messages that satisfy a condition."""
@@ -157,8 +186,8 @@ class Chunk:
 
     def _get_offsets(self, part: TextPart) -> Sequence[int]:
         count = len(self.numbers)
-        start = count + part * (count + 1)
-        return self._words[start : start + count + 1]
+        start = part * (count + 1)
+        return self._offsets[start : start + count + 1]
 
     def _slice(self, part: TextPart, position: int) -> bytes:
         offsets = self._get_offsets(part)

@@ -42,7 +42,7 @@ class WindowBodies:
 
 
 class BodySource:
-    """The bodies for one update of an account. `read` is an indexer.BodyReader.
+    """The bodies for one update of an account.
 
     `missing` holds the positions that the update needs next, if it ended for lack of them.
     """
@@ -54,13 +54,14 @@ class BodySource:
         *,
         may_be_cold: bool,
     ) -> None:
-        self._read_local, self._window, self._may_be_cold = read_local, window, may_be_cold
+        self.read_local, self._window, self._may_be_cold = read_local, window, may_be_cold
         self.missing: tuple[Position, ...] = ()
         self.used_window = False
 
     def read(self, parts: Sequence[BodyRow]) -> list[bytes | None]:
+        """Return the stored bodies of one message, with None for each that is missing."""
         positions = [(each.index, each.ordinal) for each in parts]
-        stored = {each: self._read_local(*each) for each in positions}
+        stored = {each: self.read_local(*each) for each in positions}
         absent = tuple(each for each in positions if stored[each] is None)
         if absent and self._may_be_cold:
             if not all(each in self._window.bodies for each in absent):

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import zstandard
 
 from mailraft.mime import message_text
+from mailraft.mime.imap import summary
 from mailraft.node.search_index.checksums import IndexDamagedError, add_checksum, strip_checksum
 from mailraft.node.search_index.chunks import Chunk, ChunkRow, TextPart
 from mailraft.node.search_index.history import IndexedAccount
@@ -31,15 +32,16 @@ else:
     HAS_SQLITE = True
 
 # Increase this after any change to the tables or to the encoding of their values.
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 
 _BUSY_TIMEOUT_S = 1.0
 _CACHE_KIB = 512
 _WAL_KEPT_BYTES = 4 * 1024 * 1024
 _SEGMENT_ROWS_MAX = 4_096  # The id of a row of bitmaps is its segment times this, plus its number.
 _DELETED_CHUNKS_MAX = 16  # The chunks of a deleted account that one transaction removes.
+_COMMIT_ROWS = 512  # A batch is committed early once it has changed this many rows.
 _ACCOUNT = struct.Struct("=7Q")
-_FRAME_COLUMNS = ("body", "field_values", "field_names")
+_FRAME_COLUMNS = ("body", "field_values", "field_names", "imap_summaries")
 
 _SCHEMA = """
 -- The prefix of a deleted account is NULL until all its rows are removed.
@@ -48,7 +50,7 @@ CREATE TABLE accounts (
 );
 CREATE TABLE chunks (
     account INTEGER, first INTEGER, directory BLOB, body BLOB, field_values BLOB, field_names BLOB,
-    UNIQUE (account, first)
+    imap_summaries BLOB, UNIQUE (account, first)
 );
 CREATE TABLE segments (
     id INTEGER PRIMARY KEY AUTOINCREMENT, account INTEGER, first INTEGER, end INTEGER,
@@ -65,7 +67,8 @@ CREATE INDEX expunged_by_expiry ON expunged (account, expires_ms, number);
 
 def compute_version() -> int:
     """Return a number that differs between any two programs that would store different values."""
-    rules = FORMAT_VERSION, message_text.TEXT_VERSION, unicodedata.unidata_version, sys.byteorder
+    versions = FORMAT_VERSION, message_text.TEXT_VERSION, summary.SUMMARY_VERSION
+    rules = *versions, unicodedata.unidata_version, sys.byteorder
     return zlib.crc32(repr(rules).encode()) >> 1 or 1
 
 
@@ -136,10 +139,17 @@ class IndexReader:
         )
 
     def read_chunk(
-        self, account: int, number: int, last_part: TextPart | None = TextPart.FIELD_NAMES
+        self, account: int, number: int, last_part: TextPart | None = TextPart.IMAP_SUMMARY
     ) -> Chunk:
         """Return the chunk that covers a number below `indexed_end`, up to one of its parts."""
         frames = () if last_part is None else _FRAME_COLUMNS[: last_part + 1]
+        return self._read_chunk(account, number, frames)
+
+    def read_summaries(self, account: int, number: int) -> Chunk:
+        """Return the chunk that covers a number below `indexed_end`, with only its summaries."""
+        return self._read_chunk(account, number, ("NULL", "NULL", "NULL", _FRAME_COLUMNS[-1]))
+
+    def _read_chunk(self, account: int, number: int, frames: Sequence[str]) -> Chunk:
         row = self._read_row(
             f"SELECT {', '.join(('directory', *frames))} FROM chunks "  # noqa: S608 - constants
             "WHERE account = ? AND first <= ? ORDER BY first DESC LIMIT 1",
@@ -198,6 +208,7 @@ class IndexWriter(IndexReader):
             delete_files(path)
             _create(path)
         super().__init__(path)
+        self._committed_rows = 0
         # The last process may have ended with deleted text in the write-ahead log.
         self.has_deleted_text = True
         try:
@@ -209,11 +220,33 @@ class IndexWriter(IndexReader):
             self._db.close()
             raise
 
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Make changes atomically, as part of the batch that the next `commit` writes.
+
+        SQLite writes whole pages at each commit, which small changes thus share. An error discards
+        the whole batch.
+        """
+        if not self._db.in_transaction:
+            self._db.execute("BEGIN")
+            self._committed_rows = self._db.total_changes
+        try:
+            yield
+        except BaseException:
+            self._db.rollback()
+            raise
+        if self._db.total_changes - self._committed_rows >= _COMMIT_ROWS:
+            self.commit()
+
+    def commit(self) -> None:
+        self._db.commit()
+
     def erase_deleted_text(self) -> None:
         """Empty the write-ahead log, after which no file contains any deleted text.
 
-        Call this outside a transaction. `has_deleted_text` stays set if a reader prevented it.
+        `has_deleted_text` stays set if a reader prevented it.
         """
+        self.commit()
         row = self._read_row("PRAGMA wal_checkpoint(TRUNCATE)")
         self.has_deleted_text = row is None or bool(row[0])
 
@@ -273,9 +306,15 @@ class IndexWriter(IndexReader):
     def put_chunks(self, account: int, chunks: Iterable[ChunkRow]) -> None:
         """Store chunks, each of which replaces the chunk with the same first number."""
         self._db.executemany(
-            "INSERT OR REPLACE INTO chunks VALUES (?, ?, ?, ?, ?, ?)",
+            "INSERT OR REPLACE INTO chunks VALUES (?, ?, ?, ?, ?, ?, ?)",
             [(account, each.first, each.directory, *each.frames) for each in chunks],
         )
+
+    def replace_last_chunks(self, account: int, chunks: Sequence[ChunkRow]) -> None:
+        """Store chunks in place of all from the first of them onwards, whose text they include."""
+        statement = "DELETE FROM chunks WHERE account = ? AND first >= ?"
+        self._db.execute(statement, (account, chunks[0].first))
+        self.put_chunks(account, chunks)
 
     def delete_chunks(self, account: int, starts: Iterable[int]) -> None:
         self._db.executemany(

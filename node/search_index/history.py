@@ -57,6 +57,10 @@ class PinnedAccount:
     record: record_pb2.AccountRecord
     source: str
 
+    @property
+    def has_mail(self) -> bool:
+        return bool(self.record.used_messages or self.record.kept_messages)
+
     def continues(self, indexed: HistoryMark) -> bool:
         """Return whether the changes since the index was updated are all known and lead here."""
         record = self.record

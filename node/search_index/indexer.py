@@ -3,44 +3,39 @@
 The text of a message is kept from when it is indexed until the message is purged, including the
 time in which it can be undeleted. Whether a message is indexed thus follows from its number alone.
 
-The work is done by generators, which yield every few milliseconds and never within a transaction.
+The work is done by generators, which yield every few milliseconds and never within `transaction`.
 Each transaction leaves a correct index, so the work can be abandoned at any point.
 """
 
 from __future__ import annotations
 
-import hashlib
-import logging
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
 from heapq import merge
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.mime import message_text
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.engine.errors import EngineError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.search_index import chunks, history, ngrams
 from mailraft.node.search_index.chunks import StoredText, TextPart
 from mailraft.node.search_index.database import IndexWriter
 from mailraft.node.search_index.history import IndexedAccount, PinnedAccount
-from mailraft.wire import bodies
-
-log = logging.getLogger(__name__)
 
 # One update adds at most this many messages and about this much text, so that accounts take turns.
 UPDATE_MESSAGES_MAX = 512
 UPDATE_BYTES_MAX = 1024 * 1024
 # The index of an account is not extended once this many of its messages could not be read.
 UNREADABLE_MAX = 1_000
+# New messages get a small chunk of their own until an account ends with this many such chunks.
+SMALL_CHUNKS_MAX = 16
 _BATCH_ROWS = 128
 
-# Returns the given stored bodies of one message, with None for each that is missing.
-BodyReader = Callable[[Sequence[queries.BodyRow]], list[bytes | None]]
+# Returns the text of a message, or None if searches must keep reading the message.
+TextReader = Callable[[record_pb2.MessageRecord], StoredText | None]
 
 
 class BodiesPendingError(Exception):
-    """A BodyReader does not have the bodies yet, so the update ends before their message."""
+    """A TextReader does not have a message yet, so the update ends before that message."""
 
 
 def list_accounts(db: IndexWriter, view: View) -> Generator[None, None, list[bytes]]:
@@ -61,7 +56,7 @@ def update_account(
     view: View,
     prefix: bytes,
     source: str,
-    read_body: BodyReader,
+    read_text: TextReader,
     messages_max: int,
 ) -> Generator[None, None, tuple[int, bool]]:
     """Remove the text of an account's purged messages, and index up to `messages_max` new ones.
@@ -72,11 +67,11 @@ def update_account(
     if indexed is not None:
         existing = snapshot and _AccountIndexer(db, snapshot, indexed)
         if existing and (yield from existing.catch_up()):
-            return (yield from existing.update(read_body, messages_max))
+            return (yield from existing.update(read_text, messages_max))
         with db.transaction():
             db.mark_deleted(indexed.row)
         yield from _clear_deleted(db)
-    if snapshot is None or not (snapshot.record.used_messages or snapshot.record.kept_messages):
+    if snapshot is None or not snapshot.has_mail:
         return 0, False
     if not messages_max:
         return 0, True
@@ -84,7 +79,7 @@ def update_account(
         indexed = db.create_account(prefix)
         snapshot.mark_current(indexed)
         db.save_account(prefix, indexed)
-    return (yield from _AccountIndexer(db, snapshot, indexed).update(read_body, messages_max))
+    return (yield from _AccountIndexer(db, snapshot, indexed).update(read_text, messages_max))
 
 
 def _clear_deleted(db: IndexWriter) -> Iterator[None]:
@@ -114,14 +109,14 @@ class _AccountIndexer:
         return True
 
     def update(
-        self, read_body: BodyReader, messages_max: int
+        self, read_text: TextReader, messages_max: int
     ) -> Generator[None, None, tuple[int, bool]]:
         """Remove and add messages as `update_account` does, once the index has caught up."""
         indexed = self._indexed
         yield from self._remove_purged()
         added = 0
         if messages_max:
-            added = yield from self._add_messages(read_body, min(messages_max, UPDATE_MESSAGES_MAX))
+            added = yield from self._add_messages(read_text, min(messages_max, UPDATE_MESSAGES_MAX))
             yield from self._add_segments()
         yield from self._rebuild_sparse_segments()
         is_behind = indexed.indexed_end < self._snapshot.record.next_message
@@ -167,7 +162,7 @@ class _AccountIndexer:
             chunk = self._db.read_chunk(self._row, number, None)
             absent = dict(zip(chunk.numbers, chunk.fingerprints, strict=True))
             for record, expires_ms in self._scan_messages(chunk.first, chunk.end):
-                if absent.get(record.message) != _compute_fingerprint(record):
+                if absent.get(record.message) != chunks.compute_fingerprint(record.sha256):
                     return False
                 if not expires_ms:
                     del absent[record.message]
@@ -236,7 +231,7 @@ class _AccountIndexer:
 
     # ---- Adding messages -------------------------------------------------------------------------
 
-    def _add_messages(self, read_body: BodyReader, messages_max: int) -> Generator[None, None, int]:
+    def _add_messages(self, read_text: TextReader, messages_max: int) -> Generator[None, None, int]:
         indexed, end = self._indexed, self._snapshot.record.next_message
         texts: list[StoredText] = []
         expiries: list[tuple[int, int]] = []
@@ -247,7 +242,7 @@ class _AccountIndexer:
                 end = record.message
                 break
             try:
-                text = self._read_text(record, read_body)
+                text = read_text(record)
             except BodiesPendingError:
                 end = record.message
                 break
@@ -255,7 +250,7 @@ class _AccountIndexer:
                 indexed.unreadable.append(record.message)
             else:
                 texts.append(text)
-                size_bytes += sum(map(len, text.parts))
+                size_bytes += text.size_bytes
             if expires_ms:
                 expiries.append((record.message, expires_ms))
             yield
@@ -266,37 +261,36 @@ class _AccountIndexer:
     def _append(
         self, texts: list[StoredText], end: int, expiries: list[tuple[int, int]]
     ) -> Iterator[None]:
-        indexed, first = self._indexed, self._indexed.indexed_end
+        indexed = self._indexed
         indexed.messages += len(texts)
-        if first:
-            last = self._db.read_chunk(self._row, first - 1)
-            earlier = last.read_texts()
-            if chunks.measure_fill(earlier) < 1:
-                first, texts = last.first, earlier + texts
+        first = number = self._find_merge_start(chunks.measure_fill(texts))
+        earlier: list[StoredText] = []
+        while number < indexed.indexed_end:
+            chunk = self._db.read_chunk(self._row, number)
+            earlier, number = earlier + chunk.read_texts(), chunk.end
         rows = []
-        for row in chunks.pack_chunks(self._row, first, end, texts):
+        for row in chunks.pack_chunks(self._row, first, end, earlier + texts):
             rows.append(row)
             yield
         indexed.indexed_end = end
         with self._db.transaction():
-            self._db.put_chunks(self._row, rows)
+            self._db.replace_last_chunks(self._row, rows)
             self._db.put_expunged(self._row, expiries)
             self._save()
 
-    def _read_text(
-        self, record: record_pb2.MessageRecord, read_body: BodyReader
-    ) -> StoredText | None:
-        """Return the text of a message, or None if searches must keep reading the message."""
-        try:
-            raw = _read_message(queries.locate_body(self._view, record), read_body)
-            text = message_text.extract_searchable_text(raw)
-        except (EngineError, BodiesPendingError):
-            raise
-        except Exception as error:  # noqa: BLE001 - no message may stop the indexing of the others
-            position = record.body
-            log.warning("cannot index body %d-%d: %r", position.index, position.ordinal, error)
-            return None
-        return chunks.encode_text(record.message, _compute_fingerprint(record), text)
+    def _find_merge_start(self, added_fill: float) -> int:
+        """Return the number from which the last chunks are rewritten together with new texts.
+
+        Small chunks are merged when they fill a chunk, so that a text is usually written twice,
+        and not again for each message that follows it.
+        """
+        first, fill = self._indexed.indexed_end, 0.0
+        for _ in range(SMALL_CHUNKS_MAX):
+            chunk = self._db.read_chunk(self._row, first - 1, None) if first else None
+            if chunk is None or fill + chunk.measure_fill() >= 1:
+                return first if fill + added_fill >= 1 else self._indexed.indexed_end
+            first, fill = chunk.first, fill + chunk.measure_fill()
+        return first
 
     # ---- Building bitmaps ------------------------------------------------------------------------
 
@@ -327,24 +321,3 @@ class _AccountIndexer:
             chunk = self._db.read_chunk(self._row, builder.bounds[-1], TextPart.FIELD_VALUES)
             yield from builder.add(chunk, min(chunk.end, end))
         return builder
-
-
-def _compute_fingerprint(record: record_pb2.MessageRecord) -> int:
-    return int.from_bytes(record.sha256[:4])
-
-
-def _read_message(row: queries.BodyRow, read_body: BodyReader) -> bytes:
-    """Return as much of a message as a search reads. Raises BodyCorruptError."""
-    raw, size_bytes, parts = b"", 0, list[queries.BodyRow]()
-    for part in row.parts or (row,):
-        if size_bytes >= message_text.MESSAGE_MAX_BYTES:
-            break
-        parts.append(part)
-        size_bytes += part.size_bytes
-    for part, stored in zip(parts, read_body(parts), strict=True):
-        if stored is None:
-            raise bodies.BodyCorruptError("the body is missing")
-        raw += bodies.decode(stored, part.size_bytes)
-    if not row.parts and hashlib.sha256(raw).digest() != row.sha256:
-        raise bodies.BodyCorruptError("the SHA-256 hash of the body does not match")
-    return raw

@@ -1,7 +1,7 @@
 """Runs the search index of a node: follows its replicas, schedules the work and serves lookups.
 
 Applying an entry only notes which accounts have changed. These accounts are queued a few seconds
-later. One background task updates the queued accounts in turn, and sleeps without a timer while
+later. One background task updates the queued accounts in batches, and sleeps without a timer while
 there are none. After a start, a snapshot or the replacement of a replica, it checks all accounts of
 the shard.
 
@@ -14,13 +14,13 @@ import asyncio
 import logging
 import math
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Collection, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from mailraft.internal.v1 import search_index_service_pb2 as pb
 from mailraft.node.cold.reader import ColdReader
 from mailraft.node.common.interfaces import Delete, Effect, GroupId, Put, View
 from mailraft.node.common.metrics import NodeMetrics
@@ -32,9 +32,11 @@ from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.text_conditions import TextFilter
 from mailraft.node.replica.shard import Replica
-from mailraft.node.search_index import database, history, indexer
+from mailraft.node.search_index import batches, copying, database, history, imap_summaries, indexer
+from mailraft.node.search_index.batches import AccountUpdate
 from mailraft.node.search_index.cold_bodies import BodySource, ColdWindow
 from mailraft.node.search_index.database import IndexReader, IndexWriter
+from mailraft.node.search_index.extraction import TextExtractor
 from mailraft.node.search_index.lookup import IndexLookup
 from mailraft.node.search_index.pacing import IndexPacer
 from mailraft.node.search_index.shard_file import (
@@ -43,18 +45,18 @@ from mailraft.node.search_index.shard_file import (
     delete_directory,
     list_stored_shards,
 )
+from mailraft.node.search_index.shard_index import RETRY_MAX_S, RETRY_MIN_S, ShardIndex
 
 log = logging.getLogger(__name__)
 
 INDEX_DIRECTORY = "search-index"
-# An update rewrites the newest chunk of an account, so changes are collected for this long.
+# Changes are collected for this long, so that they share a commit and a request to the leader.
 COLLECT_S = 5.0
 START_DELAY_S = 1.0  # After a start, a replica applies the rest of its log in this time.
 STEP_S = 0.004
 STEP_OVERHEAD_S = 0.0002  # The CPU time for passing a step to the writer thread and back.
 # While there is other work, deleted text stays in SQLite's write-ahead log for about this long.
 ERASE_INTERVAL_S = 60.0
-RETRY_MIN_S, RETRY_MAX_S = 1.0, 3_600.0
 # The free disk space, as a multiple of the reserve, below which the index is deleted, below which
 # it stops growing, and above which it grows again. Mail is rejected only below the reserve itself.
 DELETE_BELOW, STOP_BELOW, RESUME_ABOVE = 1.5, 2.0, 2.5
@@ -81,67 +83,11 @@ class _InterruptedError(Exception):
     """The file was deleted or the replica has stopped, so the work in progress is obsolete."""
 
 
-class _ShardIndex:
-    """The index of one shard, with the work that is waiting for it."""
-
-    def __init__(self, file: ShardFile) -> None:
-        self.file = file
-        self.replica: Replica | None = None
-        self.source = ""  # See history.AccountSnapshot.
-        self.stop_listening: Callable[[], None] = lambda: None
-        # The key prefixes of the accounts to update. Each account of the shard is listed at most
-        # once, which bounds the queue.
-        self.pending: OrderedDict[bytes, None] = OrderedDict()
-        self.changed: set[bytes] = set()  # The accounts that are queued when COLLECT_S has passed.
-        # The accounts whose next message is cold, each with the positions of its bodies.
-        self.waiting: dict[bytes, tuple[cold_rows.Position, ...]] = {}
-        # This many queued accounts get their turn before the next read from the bucket, because
-        # they may need the same bodies.
-        self.turns_before_read = 0
-        self.needs_scan = True  # Any account may need an update.
-        self.is_working = False
-        self.is_deferred = False  # Messages were left out for lack of disk space.
-        self.erased_s = -math.inf
-        self.error = ""  # Not empty while the shard waits for a retry.
-        self.retry_delay_s = RETRY_MIN_S
-        self.retry_timer: asyncio.TimerHandle | None = None
-
-    @property
-    def is_running(self) -> bool:
-        return self.replica is not None and not self.replica.stopped
-
-    @property
-    def has_work(self) -> bool:
-        has_tasks = self.needs_scan or bool(self.pending) or self.file.has_deleted_text
-        return has_tasks and self.is_running and not self.error
-
-    @property
-    def is_taking_turns(self) -> bool:
-        return bool(self.turns_before_read and self.pending) and self.has_work
-
-    def count_pending(self) -> int:
-        """Return the number of accounts that await an update, and 0 only if there is no work."""
-        if not self.is_running:
-            return 0
-        is_incomplete = self.needs_scan or self.is_deferred or self.file.has_deleted_text
-        queued = len(self.pending) + len(self.changed) + len(self.waiting) + self.is_working
-        return max(queued, int(is_incomplete))
-
-    def queue(self, prefixes: Iterable[bytes]) -> None:
-        """Add accounts to the end of the queue, unless they are already in it."""
-        self.pending.update(dict.fromkeys(prefixes))
-
-    def clear_error(self) -> None:
-        self.error = ""
-        if self.retry_timer is not None:
-            self.retry_timer.cancel()
-
-
 class SearchIndex:
     """The search index of all mail replicas of a node.
 
     If it is not `enabled`, it deletes its files and decides no search. Setting `paused` suspends
-    the background task, but not `fill`.
+    the background task, but not `fill`. Without `leaders`, followers parse all messages themselves.
     """
 
     def __init__(
@@ -153,14 +99,16 @@ class SearchIndex:
         *,
         enabled: bool,
         cold_reader: ColdReader,
+        leaders: copying.LeaderIndexClient | None = None,
     ) -> None:
         if enabled and not database.HAS_SQLITE:
             log.warning("the search index is off, because this Python has no sqlite3 module")
         self.enabled, self.pacer = enabled and database.HAS_SQLITE, IndexPacer()
         self._directory, self._store = data_dir / INDEX_DIRECTORY, store
         self._replicas, self._metrics = replicas, metrics
-        self._threads = IndexThreads()
-        self._shards: dict[GroupId, _ShardIndex] = {}  # In round-robin order.
+        self._threads, self._leaders = IndexThreads(), leaders
+        self._extractor = TextExtractor(metrics.index_parsed.inc)
+        self._shards: dict[GroupId, ShardIndex] = {}  # In round-robin order.
         self._wakeup, self._update_lock = asyncio.Event(), asyncio.Lock()
         self._window = ColdWindow(cold_reader, self._wakeup.set)
         self._collect_timer: asyncio.TimerHandle | None = None
@@ -208,7 +156,7 @@ class SearchIndex:
         if self._collect_timer is not None:
             self._collect_timer.cancel()
         for shard in self._shards.values():
-            shard.clear_error()
+            shard.cancel_timers()
             shard.file.close()
         self._window.close()
         self._threads.close()
@@ -223,7 +171,7 @@ class SearchIndex:
         try:
             async with self._update_lock:
                 for shard in self._shards.values():
-                    shard.clear_error()
+                    shard.cancel_timers()
                 self._window.resume()
                 while added < limit:
                     self._queue_changed()
@@ -299,11 +247,29 @@ class SearchIndex:
         self._metrics.index_lookups.labels("used" if is_usable else "unavailable").inc()
         if not is_usable or lookup.unindexed_count:
             self._wanted = replica.group, prefix
-            if prefix in shard.changed:
-                shard.changed.remove(prefix)
-                shard.queue([prefix])
-                self._wakeup.set()
+            shard.expedite(prefix)
         return lookup if is_usable else None
+
+    async def read_summaries(
+        self, group: GroupId, account_id: str, messages: Sequence[tuple[int, bytes]]
+    ) -> list[bytes]:
+        """Return the result of imap_summaries.read_summaries for an account."""
+        shard = self._shards.get(group)
+        read = partial(imap_summaries.read_summaries, account_key_prefix(account_id), messages)
+        return (shard and await self._read(shard, read)) or [b""] * len(messages)
+
+    async def read_chunks(self, request: pb.ReadIndexChunksRequest) -> list[pb.AccountChunks]:
+        """Return the results for the request of a follower."""
+        shard, positions = self._shards.get(request.shard), request.accounts[: batches.ACCOUNTS_MAX]
+        if shard is None or shard.replica is None or request.version != database.compute_version():
+            return []
+        # Only a leader lets others wait, so that two replicas never wait for each other.
+        is_leading = shard.is_running and shard.replica.leadership.leading
+        is_stalled = self._paused or self._is_low_on_space or shard.error or self._window.error
+        queued = set()
+        if is_leading and not is_stalled:
+            queued = {each.prefix for each in positions if shard.is_queued(each.prefix)}
+        return await self._read(shard, partial(copying.read_chunks, positions, queued)) or []
 
     # ---- Following the node ----------------------------------------------------------------------
 
@@ -315,7 +281,7 @@ class SearchIndex:
         for group in self._shards.keys() - replicas.keys():
             removed = self._shards.pop(group)
             removed.stop_listening()
-            removed.clear_error()
+            removed.cancel_timers()
             removed.file.delete()
         for group, replica in replicas.items():
             shard = self._shards.get(group) or self._add_shard(group)
@@ -350,14 +316,15 @@ class SearchIndex:
                 self._shards[group].file.delete()
                 self._shards[group].is_deferred = True
 
-    def _add_shard(self, group: GroupId) -> _ShardIndex:
-        self._shards[group] = _ShardIndex(ShardFile(self._directory, group, self._threads))
+    def _add_shard(self, group: GroupId) -> ShardIndex:
+        file = ShardFile(self._directory, group, self._threads)
+        self._shards[group] = ShardIndex(file, self._wakeup.set)
         return self._shards[group]
 
     def _describe_source(self, replica: Replica) -> str:
         return f"{replica.replica} {self._store.generation(replica.group)}"
 
-    def _on_applied(self, shard: _ShardIndex, effects: tuple[Effect, ...]) -> None:
+    def _on_applied(self, shard: ShardIndex, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             if isinstance(effect, (Put, Delete)) and keys.is_account_record(effect.key):
                 prefix = effect.key[:-1]
@@ -390,6 +357,7 @@ class SearchIndex:
             return 0
         group = next((group for group, shard in self._shards.items() if shard.has_work), None)
         if group is None:
+            self._extractor.clear()
             return None
         if self._wanted is not None and self._update_count % 2:
             wanted_group, prefix = self._wanted
@@ -410,7 +378,7 @@ class SearchIndex:
         except Exception as error:  # noqa: BLE001 - the node must continue without its index
             self._fail(shard, error)
         finally:
-            shard.is_working = False
+            shard.is_working, shard.updating = False, ()
         return 0
 
     async def _read_cold_bodies(self) -> bool:
@@ -439,17 +407,16 @@ class SearchIndex:
                 return True
         return False
 
-    async def _work(self, shard: _ShardIndex, messages_max: int) -> int:
+    async def _work(self, shard: ShardIndex, messages_max: int) -> int:
         replica = shard.replica
         assert replica is not None
-        view = replica.view  # This reference keeps the bodies of the generation on disk.
         if self._is_low_on_space and not shard.file.exists:
             shard.pending.clear()
             shard.needs_scan, shard.is_deferred = False, True
         elif shard.needs_scan:
             shard.needs_scan = False
             prefixes = await self._run(
-                shard, _open_and(shard.file, indexer.list_accounts, view.pin())
+                shard, _open_and(shard.file, indexer.list_accounts, replica.view.pin())
             )
             for start in range(0, len(prefixes), _QUEUED_ACCOUNTS):
                 shard.queue(prefixes[start : start + _QUEUED_ACCOUNTS])
@@ -458,35 +425,48 @@ class SearchIndex:
             not shard.pending or time.monotonic() > shard.erased_s + ERASE_INTERVAL_S
         ):
             shard.erased_s = time.monotonic()
+            self._extractor.clear()
             await self._run(shard, _open_and(shard.file, _erase_deleted_text))
         elif shard.pending:
-            prefix, _ = shard.pending.popitem(last=False)
-            shard.turns_before_read = max(0, shard.turns_before_read - 1)
-            was_waiting = bool(shard.waiting)
-            shard.waiting.pop(prefix, None)
-            source = BodySource(
-                self._store.body_reader(replica.group),
-                self._window.get_bodies(replica.group),
-                may_be_cold=cold_rows.read_shard(view) is not None,
-            )
-            arguments = prefix, shard.source, source.read, messages_max
-            work = _open_and(shard.file, indexer.update_account, view.pin(), *arguments)
-            added, has_more = await self._run(shard, work)
-            self._metrics.index_messages.inc(added)
-            if has_more and not messages_max and self._is_low_on_space:
-                shard.is_deferred = True
-            elif source.missing:
-                shard.waiting[prefix] = source.missing
-                if not was_waiting:
-                    shard.turns_before_read = len(shard.pending)
-            elif has_more:
-                shard.pending[prefix] = None
-                if source.used_window:
-                    shard.turns_before_read = len(shard.pending)
-            return added
+            return await self._update_batch(shard, replica, messages_max)
         return 0
 
-    async def _run(self, shard: _ShardIndex, work: Generator[None, None, _Result]) -> _Result:
+    async def _update_batch(self, shard: ShardIndex, replica: Replica, messages_max: int) -> int:
+        is_wanted = self._wanted == (replica.group, next(iter(shard.pending)))
+        view, origin = replica.view, shard.source  # The view keeps its generation's bodies on disk.
+        open_bodies = partial(
+            BodySource,
+            self._store.body_reader(replica.group),
+            self._window.get_bodies(replica.group),
+        )
+        prefixes = shard.begin_batch(1 if is_wanted else batches.ACCOUNTS_MAX)
+        may_be_cold = cold_rows.read_shard(view) is not None
+        updates = [AccountUpdate(each, open_bodies(may_be_cold=may_be_cold)) for each in prefixes]
+        if messages_max:
+            updates = await self._add_copies(shard, replica, updates, may_wait=not is_wanted)
+        if replica.stopped or replica.view is not view:
+            raise _InterruptedError
+        arguments = view.pin(), updates, origin, self._extractor, messages_max
+        count = await self._run(shard, _open_and(shard.file, batches.update_accounts, *arguments))
+        shard.end_batch(updates[:count], not messages_max and self._is_low_on_space)
+        if not updates[0].has_more and self._wanted == (replica.group, prefixes[0]):
+            self._wanted = None
+        added = sum(each.added for each in updates)
+        self._metrics.index_messages.inc(added)
+        return added
+
+    async def _add_copies(
+        self, shard: ShardIndex, replica: Replica, updates: list[AccountUpdate], *, may_wait: bool
+    ) -> list[AccountUpdate]:
+        """Ask the leader for the new texts, and return the first updates, as far as it answered."""
+        if self._leaders is None or (leader := self._leaders.find_leader(replica)) is None:
+            return updates
+        work = _open_and(shard.file, batches.list_positions, replica.view.pin(), updates)
+        positions = await self._run(shard, work)
+        copies = await self._leaders.request(leader, replica.group, positions) if positions else ()
+        return batches.assign_copies(updates, positions, copies, may_wait and not self._fills)
+
+    async def _run(self, shard: ShardIndex, work: Generator[None, None, _Result]) -> _Result:
         """Run a generator on the writer thread in paced steps, and return its result."""
         writer, replica, deletions = self._threads.writer, shard.replica, shard.file.deletions
         finished: list[_Result] = []
@@ -503,7 +483,7 @@ class SearchIndex:
         return finished[0]
 
     async def _read(
-        self, shard: _ShardIndex, function: Callable[[IndexReader], _Result]
+        self, shard: ShardIndex, function: Callable[[IndexReader], _Result]
     ) -> _Result | None:
         deletions = shard.file.deletions
         try:
@@ -516,7 +496,7 @@ class SearchIndex:
                 self._fail(shard, error)
         return None
 
-    def _fail(self, shard: _ShardIndex, error: Exception) -> None:
+    def _fail(self, shard: ShardIndex, error: Exception) -> None:
         """Delete the index of a shard unless the store is at fault, and schedule a retry."""
 
         def retry() -> None:
@@ -541,8 +521,11 @@ class SearchIndex:
 def _open_and(
     file: ShardFile, function: Callable[..., Generator[None, None, _Result]], *arguments: Any
 ) -> Generator[None, None, _Result]:
-    """Open a file for writing at the first step, and run a generator function on it."""
-    return (yield from function(file.open_writer(), *arguments))
+    """Open a file for writing at the first step, run a generator function on it, and commit."""
+    db = file.open_writer()
+    result = yield from function(db, *arguments)
+    db.commit()  # The changes of abandoned work are committed by the scan that follows it.
+    return result
 
 
 def _erase_deleted_text(db: IndexWriter) -> Generator[None, None, None]:

@@ -13,6 +13,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 
+import numpy as np
+from numpy.typing import NDArray
+
 from mailraft.node.search_index.chunks import Chunk, TextPart, TextQuery
 
 SEGMENT_CHUNKS = 256  # The newest chunks get their bitmaps once there are more than this many.
@@ -26,7 +29,8 @@ _GRAM_BYTES = 4
 # so the numbers are primes that are not close to a power of two.
 _BUCKETS = {TextPart.BODY: (0, 60_013), TextPart.FIELD_VALUES: (60_013, 30_011)}
 _BUCKET_COUNT = sum(count for _, count in _BUCKETS.values())
-_STEP_BYTES = 32 * 1024
+_ROW_COUNT = -(-_BUCKET_COUNT // ROW_BUCKETS)
+_STEP_BYTES = 256 * 1024
 
 
 def list_buckets(query: TextQuery, count_max: int) -> list[int]:
@@ -54,33 +58,30 @@ class SegmentBuilder:
     def __init__(self, first: int) -> None:
         self.bounds = [first]  # Bit i stands for the numbers from bounds[i] to bounds[i + 1].
         self.messages = 0
-        # For every eight chunks, a little-endian number with one byte per bucket.
-        self._planes: list[int] = []
+        # For every eight chunks, an array with one byte per bucket.
+        self._planes: list[NDArray[np.uint8]] = []
 
     def add(self, chunk: Chunk, end: int) -> Iterator[None]:
         """Add the next chunk as the range up to `end`, yielding every few milliseconds."""
         position = len(self.bounds) - 1
         if position % 8 == 0:
-            self._planes.append(0)
+            self._planes.append(np.zeros(_ROW_COUNT * ROW_BUCKETS, np.uint8))
         bit = 1 << position % 8
         for part, (first, count) in _BUCKETS.items():
-            # The innermost loop runs for every byte of text, so it only stores into a new array.
-            text, marks = memoryview(chunk.read_part(part)), bytearray(count)
-            for start in range(0, len(text), _STEP_BYTES):
-                for offset in range(start, start + _GRAM_BYTES):
-                    piece = text[offset : offset + _STEP_BYTES]
-                    for gram in piece[: len(piece) - len(piece) % _GRAM_BYTES].cast("I"):
-                        marks[gram % count] = bit
+            text, marks = chunk.read_part(part), self._planes[-1][first : first + count]
+            gram_count = len(text) - _GRAM_BYTES + 1
+            is_present = np.zeros(count, np.uint8)
+            for start in range(0, gram_count, _STEP_BYTES):
+                length = min(_STEP_BYTES, gram_count - start)
+                # The numbers of this array overlap, so that one starts at every byte.
+                grams = np.ndarray(length, np.uint32, text, start, (1,))
+                is_present[grams % np.uint32(count)] = bit
                 yield
-            self._planes[-1] |= int.from_bytes(marks, "little") << 8 * first
+            marks |= is_present
         self.messages += sum(self.bounds[-1] <= number < end for number in chunk.numbers)
         self.bounds.append(end)
 
     def build_rows(self) -> list[bytes]:
-        width = len(self._planes)
-        row_bytes = ROW_BUCKETS * width
-        bitmaps = bytearray(-(-_BUCKET_COUNT // ROW_BUCKETS) * row_bytes)
-        for offset, plane in enumerate(self._planes):
-            column = plane.to_bytes(_BUCKET_COUNT, "little")
-            bitmaps[offset : _BUCKET_COUNT * width : width] = column
-        return [bytes(bitmaps[at : at + row_bytes]) for at in range(0, len(bitmaps), row_bytes)]
+        bitmaps = np.stack(self._planes, axis=1).tobytes()
+        row_bytes = ROW_BUCKETS * len(self._planes)
+        return [bitmaps[at : at + row_bytes] for at in range(0, len(bitmaps), row_bytes)]

@@ -1,6 +1,6 @@
 """Limits the share of CPU time that indexing takes while the node serves requests.
 
-Indexing a message costs about as much as delivering it, and it holds the GIL. An idle node indexes
+Indexing a message costs half as much as delivering it, and it holds the GIL. An idle node indexes
 at full speed. A busy node defers the work at first, because bursts are short, and then takes a
 growing share, so that the index is completed under any load.
 """

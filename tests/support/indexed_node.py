@@ -149,9 +149,9 @@ async def run_indexed_node(directory: Path) -> AsyncIterator[IndexedNode]:
     """Run a node with one account, and with chunks and segments of only a few messages."""
     node, extract = IndexedNode(directory), message_text.extract_searchable_text
 
-    def count_text(raw: bytes) -> message_text.SearchableText:
+    def count_text(raw: bytes, *root) -> message_text.SearchableText:
         node.texts_read += 1
-        return extract(raw)
+        return extract(raw, *root)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chunks, "CHUNK_MESSAGES", 4)

@@ -191,6 +191,39 @@ class Message(_message.Message):
 Global___Message: _TypeAlias = Message  # noqa: Y015
 
 @_typing.final
+class ImapSummary(_message.Message):
+    """The values that an IMAP FETCH returns for a message (RFC 9051 section 7.5.2). They are the same
+    for IMAP4rev1 and IMAP4rev2. A value is empty if it would differ between them or exceed 16 KiB,
+    or if the message has unusually large headers; use GetStructure in that case.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    ENVELOPE_FIELD_NUMBER: _builtins.int
+    BODY_STRUCTURE_FIELD_NUMBER: _builtins.int
+    size_bytes: _builtins.int
+    """RFC822.SIZE: the size after each bare LF is converted to CRLF."""
+    envelope: _builtins.bytes
+    """ENVELOPE, in IMAP syntax."""
+    body_structure: _builtins.bytes
+    """BODYSTRUCTURE, in IMAP syntax."""
+    def __init__(
+        self,
+        *,
+        size_bytes: _builtins.int = ...,
+        envelope: _builtins.bytes = ...,
+        body_structure: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body_structure", b"body_structure", "envelope", b"envelope", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImapSummary: _TypeAlias = ImapSummary  # noqa: Y015
+
+@_typing.final
 class Membership(_message.Message):
     """The presence of a message in one mailbox."""
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n/mailraft/internal/v1/search_index_service.proto\x12\x14mailraft.internal.v1\x1a\x19mailraft/v1/options.proto\"\x1a\n\x18ListSearchIndexesRequest\"U\n\x19ListSearchIndexesResponse\x12\x38\n\x07indexes\x18\x01 \x03(\x0b\x32\'.mailraft.internal.v1.SearchIndexStatus\"\x9a\x01\n\x11SearchIndexStatus\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05state\x18\x02 \x01(\t\x12\x10\n\x08messages\x18\x03 \x01(\x04\x12\x18\n\x10indexed_messages\x18\x04 \x01(\x04\x12\x18\n\x10pending_accounts\x18\x05 \x01(\x04\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"-\n\x1bRebuildSearchIndexesRequest\x12\x0e\n\x06shards\x18\x01 \x03(\r\".\n\x1cRebuildSearchIndexesResponse\x12\x0e\n\x06shards\x18\x01 \x03(\r2\xa4\x02\n\x12SearchIndexService\x12\x81\x01\n\x11ListSearchIndexes\x12..mailraft.internal.v1.ListSearchIndexesRequest\x1a/.mailraft.internal.v1.ListSearchIndexesResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12\x89\x01\n\x14RebuildSearchIndexes\x12\x31.mailraft.internal.v1.RebuildSearchIndexesRequest\x1a\x32.mailraft.internal.v1.RebuildSearchIndexesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n/mailraft/internal/v1/search_index_service.proto\x12\x14mailraft.internal.v1\x1a\x19mailraft/v1/options.proto\"\x1a\n\x18ListSearchIndexesRequest\"U\n\x19ListSearchIndexesResponse\x12\x38\n\x07indexes\x18\x01 \x03(\x0b\x32\'.mailraft.internal.v1.SearchIndexStatus\"\x9a\x01\n\x11SearchIndexStatus\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05state\x18\x02 \x01(\t\x12\x10\n\x08messages\x18\x03 \x01(\x04\x12\x18\n\x10indexed_messages\x18\x04 \x01(\x04\x12\x18\n\x10pending_accounts\x18\x05 \x01(\x04\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"-\n\x1bRebuildSearchIndexesRequest\x12\x0e\n\x06shards\x18\x01 \x03(\r\".\n\x1cRebuildSearchIndexesResponse\x12\x0e\n\x06shards\x18\x01 \x03(\r\"\xa7\x01\n\x16ReadIndexChunksRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x11\n\tfrom_node\x18\x02 \x01(\r\x12\x0f\n\x07to_node\x18\x03 \x01(\r\x12\r\n\x05shard\x18\x04 \x01(\r\x12\x0f\n\x07version\x18\x05 \x01(\r\x12\x35\n\x08\x61\x63\x63ounts\x18\x06 \x03(\x0b\x32#.mailraft.internal.v1.IndexPosition\"/\n\rIndexPosition\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0e\n\x06number\x18\x02 \x01(\x04\"P\n\x17ReadIndexChunksResponse\x12\x35\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32#.mailraft.internal.v1.AccountChunks\"a\n\rAccountChunks\x12\x0b\n\x03row\x18\x01 \x01(\x04\x12\x30\n\x06\x63hunks\x18\x02 \x03(\x0b\x32 .mailraft.internal.v1.IndexChunk\x12\x11\n\tis_queued\x18\x03 \x01(\x08\"/\n\nIndexChunk\x12\x11\n\tdirectory\x18\x01 \x01(\x0c\x12\x0e\n\x06\x66rames\x18\x02 \x03(\x0c\x32\xa0\x03\n\x12SearchIndexService\x12\x81\x01\n\x11ListSearchIndexes\x12..mailraft.internal.v1.ListSearchIndexesRequest\x1a/.mailraft.internal.v1.ListSearchIndexesResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x06\x12\x89\x01\n\x14RebuildSearchIndexes\x12\x31.mailraft.internal.v1.RebuildSearchIndexesRequest\x1a\x32.mailraft.internal.v1.RebuildSearchIndexesResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x12z\n\x0fReadIndexChunks\x12,.mailraft.internal.v1.ReadIndexChunksRequest\x1a-.mailraft.internal.v1.ReadIndexChunksResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,6 +36,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SEARCHINDEXSERVICE'].methods_by_name['ListSearchIndexes']._serialized_options = b'\252\252\322\033\006\010\013\022\002\005\006'
   _globals['_SEARCHINDEXSERVICE'].methods_by_name['RebuildSearchIndexes']._loaded_options = None
   _globals['_SEARCHINDEXSERVICE'].methods_by_name['RebuildSearchIndexes']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
+  _globals['_SEARCHINDEXSERVICE'].methods_by_name['ReadIndexChunks']._loaded_options = None
+  _globals['_SEARCHINDEXSERVICE'].methods_by_name['ReadIndexChunks']._serialized_options = b'\252\252\322\033\005\010\013\022\001\001'
   _globals['_LISTSEARCHINDEXESREQUEST']._serialized_start=100
   _globals['_LISTSEARCHINDEXESREQUEST']._serialized_end=126
   _globals['_LISTSEARCHINDEXESRESPONSE']._serialized_start=128
@@ -46,6 +48,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REBUILDSEARCHINDEXESREQUEST']._serialized_end=417
   _globals['_REBUILDSEARCHINDEXESRESPONSE']._serialized_start=419
   _globals['_REBUILDSEARCHINDEXESRESPONSE']._serialized_end=465
-  _globals['_SEARCHINDEXSERVICE']._serialized_start=468
-  _globals['_SEARCHINDEXSERVICE']._serialized_end=760
+  _globals['_READINDEXCHUNKSREQUEST']._serialized_start=468
+  _globals['_READINDEXCHUNKSREQUEST']._serialized_end=635
+  _globals['_INDEXPOSITION']._serialized_start=637
+  _globals['_INDEXPOSITION']._serialized_end=684
+  _globals['_READINDEXCHUNKSRESPONSE']._serialized_start=686
+  _globals['_READINDEXCHUNKSRESPONSE']._serialized_end=766
+  _globals['_ACCOUNTCHUNKS']._serialized_start=768
+  _globals['_ACCOUNTCHUNKS']._serialized_end=865
+  _globals['_INDEXCHUNK']._serialized_start=867
+  _globals['_INDEXCHUNK']._serialized_end=914
+  _globals['_SEARCHINDEXSERVICE']._serialized_start=917
+  _globals['_SEARCHINDEXSERVICE']._serialized_end=1333
 # @@protoc_insertion_point(module_scope)

@@ -137,3 +137,144 @@ class RebuildSearchIndexesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RebuildSearchIndexesResponse: _TypeAlias = RebuildSearchIndexesResponse  # noqa: Y015
+
+@_typing.final
+class ReadIndexChunksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    FROM_NODE_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    from_node: _builtins.int
+    to_node: _builtins.int
+    shard: _builtins.int
+    version: _builtins.int
+    """The version of the caller's index. A node with another version returns no accounts."""
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexPosition]:
+        """Only the first 64 are considered."""
+
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        from_node: _builtins.int = ...,
+        to_node: _builtins.int = ...,
+        shard: _builtins.int = ...,
+        version: _builtins.int = ...,
+        accounts: _abc.Iterable[Global___IndexPosition] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "cluster_id", b"cluster_id", "from_node", b"from_node", "shard", b"shard", "to_node", b"to_node", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadIndexChunksRequest: _TypeAlias = ReadIndexChunksRequest  # noqa: Y015
+
+@_typing.final
+class IndexPosition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.bytes
+    """The key prefix of an account."""
+    number: _builtins.int
+    """The lowest message number that the caller has not indexed."""
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.bytes = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IndexPosition: _TypeAlias = IndexPosition  # noqa: Y015
+
+@_typing.final
+class ReadIndexChunksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccountChunks]:
+        """The results for as many of the first accounts of the request as fit. Empty if this node has no
+        usable index of the shard.
+        """
+
+    def __init__(
+        self,
+        *,
+        accounts: _abc.Iterable[Global___AccountChunks] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadIndexChunksResponse: _TypeAlias = ReadIndexChunksResponse  # noqa: Y015
+
+@_typing.final
+class AccountChunks(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROW_FIELD_NUMBER: _builtins.int
+    CHUNKS_FIELD_NUMBER: _builtins.int
+    IS_QUEUED_FIELD_NUMBER: _builtins.int
+    row: _builtins.int
+    """The number that the checksums of the directories cover."""
+    is_queued: _builtins.bool
+    """There is no such chunk yet, but it is the next that this node will add to the account."""
+    @_builtins.property
+    def chunks(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexChunk]:
+        """Consecutive chunks, the first of which covers the requested number."""
+
+    def __init__(
+        self,
+        *,
+        row: _builtins.int = ...,
+        chunks: _abc.Iterable[Global___IndexChunk] | None = ...,
+        is_queued: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunks", b"chunks", "is_queued", b"is_queued", "row", b"row"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccountChunks: _TypeAlias = AccountChunks  # noqa: Y015
+
+@_typing.final
+class IndexChunk(_message.Message):
+    """A chunk as the index stores it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    FRAMES_FIELD_NUMBER: _builtins.int
+    directory: _builtins.bytes
+    @_builtins.property
+    def frames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        directory: _builtins.bytes = ...,
+        frames: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "frames", b"frames"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IndexChunk: _TypeAlias = IndexChunk  # noqa: Y015

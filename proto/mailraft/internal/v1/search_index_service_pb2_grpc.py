@@ -26,8 +26,9 @@ if _version_not_supported:
 
 
 class SearchIndexServiceStub:
-    """Lets operators inspect and rebuild the search indexes of a node. Each replica has its own index,
-    so the calls go directly to a node. Nodes before 0.5.0 return UNIMPLEMENTED.
+    """Lets operators inspect and rebuild the search indexes of a node, and other nodes copy from them.
+    Each replica has its own index, so the calls go directly to a node. Nodes before 0.5.0 return
+    UNIMPLEMENTED.
     """
 
     def __init__(self, channel):
@@ -46,11 +47,17 @@ class SearchIndexServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.RebuildSearchIndexesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.RebuildSearchIndexesResponse.FromString,
                 _registered_method=True)
+        self.ReadIndexChunks = channel.unary_unary(
+                '/mailraft.internal.v1.SearchIndexService/ReadIndexChunks',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.ReadIndexChunksRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.ReadIndexChunksResponse.FromString,
+                _registered_method=True)
 
 
 class SearchIndexServiceServicer:
-    """Lets operators inspect and rebuild the search indexes of a node. Each replica has its own index,
-    so the calls go directly to a node. Nodes before 0.5.0 return UNIMPLEMENTED.
+    """Lets operators inspect and rebuild the search indexes of a node, and other nodes copy from them.
+    Each replica has its own index, so the calls go directly to a node. Nodes before 0.5.0 return
+    UNIMPLEMENTED.
     """
 
     def ListSearchIndexes(self, request, context):
@@ -63,6 +70,14 @@ class SearchIndexServiceServicer:
     def RebuildSearchIndexes(self, request, context):
         """Deletes the indexes of some replicas, which the node then builds again in the background. Until
         that is complete, searches are slower but return the same results.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadIndexChunks(self, request, context):
+        """Returns text that this node has indexed, so that another full replica of the shard need not
+        parse the same messages. Nodes before 0.6.0 return UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -81,6 +96,11 @@ def add_SearchIndexServiceServicer_to_server(servicer, server):
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.RebuildSearchIndexesRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.RebuildSearchIndexesResponse.SerializeToString,
             ),
+            'ReadIndexChunks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadIndexChunks,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.ReadIndexChunksRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.ReadIndexChunksResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'mailraft.internal.v1.SearchIndexService', rpc_method_handlers)
@@ -90,8 +110,9 @@ def add_SearchIndexServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SearchIndexService:
-    """Lets operators inspect and rebuild the search indexes of a node. Each replica has its own index,
-    so the calls go directly to a node. Nodes before 0.5.0 return UNIMPLEMENTED.
+    """Lets operators inspect and rebuild the search indexes of a node, and other nodes copy from them.
+    Each replica has its own index, so the calls go directly to a node. Nodes before 0.5.0 return
+    UNIMPLEMENTED.
     """
 
     @staticmethod
@@ -138,6 +159,33 @@ class SearchIndexService:
             '/mailraft.internal.v1.SearchIndexService/RebuildSearchIndexes',
             mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.RebuildSearchIndexesRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.RebuildSearchIndexesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadIndexChunks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.SearchIndexService/ReadIndexChunks',
+            mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.ReadIndexChunksRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_search__index__service__pb2.ReadIndexChunksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,8 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SearchIndexServiceStub:
-    """Lets operators inspect and rebuild the search indexes of a node. Each replica has its own index,
-    so the calls go directly to a node. Nodes before 0.5.0 return UNIMPLEMENTED.
+    """Lets operators inspect and rebuild the search indexes of a node, and other nodes copy from them.
+    Each replica has its own index, so the calls go directly to a node. Nodes before 0.5.0 return
+    UNIMPLEMENTED.
     """
 
     @_typing.overload
@@ -41,11 +42,16 @@ class SearchIndexServiceStub:
     """Deletes the indexes of some replicas, which the node then builds again in the background. Until
     that is complete, searches are slower but return the same results.
     """
+    ReadIndexChunks: _grpc.UnaryUnaryMultiCallable[_search_index_service_pb2.ReadIndexChunksRequest, _search_index_service_pb2.ReadIndexChunksResponse]
+    """Returns text that this node has indexed, so that another full replica of the shard need not
+    parse the same messages. Nodes before 0.6.0 return UNIMPLEMENTED.
+    """
 
 @_typing.type_check_only
 class SearchIndexServiceAsyncStub(SearchIndexServiceStub):
-    """Lets operators inspect and rebuild the search indexes of a node. Each replica has its own index,
-    so the calls go directly to a node. Nodes before 0.5.0 return UNIMPLEMENTED.
+    """Lets operators inspect and rebuild the search indexes of a node, and other nodes copy from them.
+    Each replica has its own index, so the calls go directly to a node. Nodes before 0.5.0 return
+    UNIMPLEMENTED.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -55,10 +61,15 @@ class SearchIndexServiceAsyncStub(SearchIndexServiceStub):
     """Deletes the indexes of some replicas, which the node then builds again in the background. Until
     that is complete, searches are slower but return the same results.
     """
+    ReadIndexChunks: _aio.UnaryUnaryMultiCallable[_search_index_service_pb2.ReadIndexChunksRequest, _search_index_service_pb2.ReadIndexChunksResponse]  # type: ignore[assignment]
+    """Returns text that this node has indexed, so that another full replica of the shard need not
+    parse the same messages. Nodes before 0.6.0 return UNIMPLEMENTED.
+    """
 
 class SearchIndexServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Lets operators inspect and rebuild the search indexes of a node. Each replica has its own index,
-    so the calls go directly to a node. Nodes before 0.5.0 return UNIMPLEMENTED.
+    """Lets operators inspect and rebuild the search indexes of a node, and other nodes copy from them.
+    Each replica has its own index, so the calls go directly to a node. Nodes before 0.5.0 return
+    UNIMPLEMENTED.
     """
 
     @_abc_1.abstractmethod
@@ -77,6 +88,16 @@ class SearchIndexServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_search_index_service_pb2.RebuildSearchIndexesResponse, _abc.Awaitable[_search_index_service_pb2.RebuildSearchIndexesResponse]]:
         """Deletes the indexes of some replicas, which the node then builds again in the background. Until
         that is complete, searches are slower but return the same results.
+        """
+
+    @_abc_1.abstractmethod
+    def ReadIndexChunks(
+        self,
+        request: _search_index_service_pb2.ReadIndexChunksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_search_index_service_pb2.ReadIndexChunksResponse, _abc.Awaitable[_search_index_service_pb2.ReadIndexChunksResponse]]:
+        """Returns text that this node has indexed, so that another full replica of the shard need not
+        parse the same messages. Nodes before 0.6.0 return UNIMPLEMENTED.
         """
 
 def add_SearchIndexServiceServicer_to_server(servicer: SearchIndexServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

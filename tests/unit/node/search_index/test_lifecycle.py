@@ -269,7 +269,7 @@ async def test_a_message_that_cannot_be_indexed_is_still_searched(
         patch.setattr(
             message_text,
             "extract_searchable_text",
-            lambda raw: extract(None if b"app" in raw else raw),
+            lambda raw, _: extract(None if b"app" in raw else raw),
         )
         assert await node.index.fill() == 120
     for cost in (1, 1000):  # The first finds candidates, and the second scans.
