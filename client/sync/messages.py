@@ -165,6 +165,8 @@ class MessageCalls(BodyCalls, FlagCalls):
         page_token: str = "",
         view: MessageView = MessageView.BASIC,
         body_page_bytes: int = 0,
+        include_imap_summaries: bool = False,
+        compute_missing_summaries: bool = False,
         **args: Unpack[ReadArgs],
     ) -> Page:
         """Return one page of messages, selected by at most 1,000 ids or by UIDs of one mailbox.
@@ -176,6 +178,9 @@ class MessageCalls(BodyCalls, FlagCalls):
         With `body_page_bytes`, the page also has the bodies of messages of up to 256 KiB, and ends
         at about that size, or at 1 MiB. Read them with Page.decode_body.
 
+        With `include_imap_summaries`, the messages that are in the search index have their
+        imap_summary. `compute_missing_summaries` adds it to most others, by parsing them.
+
         Raises MailboxNotFoundError or UidValidityMismatchError.
         """
         request = message_service_pb2.BatchGetMessagesRequest(
@@ -183,6 +188,8 @@ class MessageCalls(BodyCalls, FlagCalls):
             messages=calls.to_selector(messages),
             view=message_pb2.MessageView.ValueType(view),
             page_token=page_token,
+            include_imap_summaries=include_imap_summaries,
+            compute_missing_summaries=compute_missing_summaries,
         )
         if body_page_bytes:
             request.body_page_bytes = min(body_page_bytes, limits.BODY_PAGE_MAX_BYTES)

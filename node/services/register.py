@@ -76,6 +76,7 @@ def create_services(
             moves,
             recoverable,
             waiting,
+            messages.MessageBatchHandler(index),
             messages.ListingHandler(steps, pages or PageCache()),
             SearchHandler(steps, index, runner),
             ThreadHandler(steps),

@@ -69,7 +69,7 @@ class IndexedNode:
         )
         self.server = _ManualNode(options=options, maps=ClusterMaps(self._map, 1))
         self.server.clock_ms, self.index.paused = self._clock_ms, True
-        address = self._map.nodes[0].address = await self.server.start()
+        address = self.address = self._map.nodes[0].address = await self.server.start()
         self.mail = AsyncClient(address, insecure=True)
         self._channel = grpc.aio.insecure_channel(address)
         self.stub = message_service_pb2_grpc.MessageServiceStub(self._channel)

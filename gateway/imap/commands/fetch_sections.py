@@ -72,6 +72,10 @@ class SectionSender:
         self._view, self._lacks_header = values.choose_view(
             [each.name for each in items], header=any(headers)
         )
+        # The size follows from the bytes of a message, so it needs no summary if those are read.
+        self._summaries = values.choose_summaries(
+            [each.name for each in others if each.name != values.SIZE or not self._needs_bodies]
+        )
         self._downloads = connection.shared.downloads
         # The responses for these messages have shown the Seen flag, which is not stored yet.
         self._announced: list[message_pb2.Message] = []
@@ -140,6 +144,7 @@ class SectionSender:
             view=self._view,
             body_page_bytes=page_bytes if self._needs_bodies else 0,
             consistency=consistency,
+            **self._summaries,
         )
 
     def _split_into_batches(self, messages: Sequence[message_pb2.Message]) -> Iterator[range]:

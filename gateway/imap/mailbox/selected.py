@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Unpack
 
 from mailraft.client import AsyncClient, Consistency, MessageView, errors
 from mailraft.common.pacing import iterate_paced
@@ -11,6 +12,7 @@ from mailraft.gateway.common.watching import ACCOUNT_DELETED
 from mailraft.gateway.imap.grammar.scanner import STAR, SequenceSet
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndex, MessageChange
 from mailraft.gateway.imap.mailbox.recent import MailboxKey
+from mailraft.gateway.imap.message.values import SummaryArguments
 from mailraft.gateway.mailboxes import flags, uids
 from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
@@ -252,13 +254,19 @@ class SelectedMailbox:
         ranges: uids.Ranges,
         view: MessageView,
         consistency: Consistency = Consistency.SESSION,
+        **summaries: Unpack[SummaryArguments],
     ) -> AsyncIterator[Sequence[message_pb2.Message]]:
         """Yield pages with the messages in the UID ranges that still exist, in UID order."""
         for uid_set in self.to_uid_sets(ranges):
             token = ""
             while True:
                 page = await mail.get_messages(
-                    self.account, uid_set, view=view, page_token=token, consistency=consistency
+                    self.account,
+                    uid_set,
+                    view=view,
+                    page_token=token,
+                    consistency=consistency,
+                    **summaries,
                 )
                 for message in page.messages:
                     self.record_exposed_modseq(self.get_membership(message).modseq)

@@ -8,21 +8,24 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from itertools import islice
+from itertools import accumulate, islice, repeat
 from typing import Final, NamedTuple
 
-from mailraft.client import AsyncClient, Consistency
+from mailraft.client import AsyncClient, Consistency, MessageView
 from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.mailbox.indexes import MUTABLE_COLUMNS
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.message import values
 from mailraft.gateway.mailboxes import flags, uids
 from mailraft.gateway.mailboxes.content import CONCURRENT_READS, MessageContent, read_each
+from mailraft.v1 import message_pb2
 from mailraft.wire import limits
 
 ROWS_MAX: Final = 1_000
 # These tables are smaller, because the sender of a message controls the size of their values.
-ROWS_OF_CONTENT_MAX: Final = 2 * CONCURRENT_READS
+ROWS_OF_CONTENT_MAX: Final = limits.BODY_PAGE_MESSAGES_MAX
+# Such a table also ends once its cached values, or those that are read for it, have this size.
+TABLE_BYTES: Final = 1024 * 1024
 
 
 class MessageTable(NamedTuple):
@@ -49,13 +52,16 @@ async def read(
     remaining_uids = uids.iter_numbers(uids.subtract(ranges, selected.pending_expunges))
     batch: list[int] = []
     while batch := batch + list(islice(remaining_uids, batch_max - len(batch))):
+        count = _count_within_size(batch, selected, names) if has_large_values else len(batch)
+        batch, later = batch[:count], batch[count:]
         try:
             table, batch = _build_table(batch, _get_columns(selected, names)), []
         except KeyError:
             if flags_only:
                 table, batch = await _read_missing_flags(mail, selected, batch, names)
             else:
-                table, batch = await _read_missing_values(mail, selected, batch, names), []
+                table, batch = await _read_missing_values(mail, selected, batch, names)
+        batch += later
         if MUTABLE_COLUMNS.keys() & names:
             selected.record_exposed_modseq(selected.index.newest_modseq)
         for offset in range(0, len(table.uids), rows_max):
@@ -80,6 +86,13 @@ def _get_columns(
     selected: SelectedMailbox, names: Collection[str]
 ) -> dict[str, Mapping[int, bytes]]:
     return {name: selected.index.get_column(name) for name in names}
+
+
+def _count_within_size(batch: list[int], selected: SelectedMailbox, names: Collection[str]) -> int:
+    """Return the number of the first UIDs with which the cached values reach TABLE_BYTES."""
+    columns = _get_columns(selected, names).values()
+    sizes = zip(*(map(len, map(each.get, batch, repeat(b""))) for each in columns), strict=True)
+    return bisect_left(list(accumulate(map(sum, sizes))), TABLE_BYTES) + 1
 
 
 def _build_table(batch: list[int], columns: Mapping[str, Mapping[int, bytes]]) -> MessageTable:
@@ -142,7 +155,8 @@ def _cover_with_ranges(known: uids.UidMap, wanted: list[int]) -> uids.Ranges:
 
 async def _read_missing_values(
     mail: AsyncClient, selected: SelectedMailbox, batch: list[int], names: Collection[str]
-) -> MessageTable:
+) -> tuple[MessageTable, list[int]]:
+    """Return the values of the first UIDs of a batch, and the UIDs that are left."""
     index, modseq = selected.index, selected.index.modseq
     known = {
         name: {uid: column[uid] for uid in batch if uid in column}
@@ -153,7 +167,7 @@ async def _read_missing_values(
     if MUTABLE_COLUMNS.keys() & incomplete_names:
         incomplete_names = list({*incomplete_names, *MUTABLE_COLUMNS})
     missing = {uid for column in known.values() for uid in batch if uid not in column}
-    values_by_name = await _read_from_store(
+    values_by_name, last_uid = await _read_from_store(
         mail, selected, uids.group_consecutive(sorted(missing)), incomplete_names
     )
     index.record_read_modseq(selected.exposed_modseq)
@@ -161,25 +175,35 @@ async def _read_missing_values(
     for name in names:
         known[name] |= values_by_name.get(name, {})
     expunged = {uid for name in incomplete_names for uid in missing - values_by_name[name].keys()}
-    return _build_table([uid for uid in batch if uid not in expunged], known)
+    count = bisect_right(batch, last_uid) if last_uid else len(batch)
+    return _build_table([uid for uid in batch[:count] if uid not in expunged], known), batch[count:]
 
 
 async def _read_from_store(
-    mail: AsyncClient, selected: SelectedMailbox, ranges: uids.Ranges, names: Sequence[str]
-) -> dict[str, dict[int, bytes]]:
+    mail: AsyncClient,
+    selected: SelectedMailbox,
+    ranges: uids.Ranges,
+    names: Sequence[str],
+    *,
+    header: bool = False,
+) -> tuple[dict[str, dict[int, bytes]], int]:
+    """Return values by name and UID, and the UID after which reading ended early, or else 0."""
     # The client session may no longer track this account, and stale flags would stay in the cache.
     changing = any(name in MUTABLE_COLUMNS for name in names)
     consistency = Consistency.LEASE if changing else Consistency.SESSION
     values_by_name: dict[str, dict[int, bytes]] = {name: {} for name in names}
     of_content = [name for name in names if name in values.CONTENT_FORMATTERS]
+    (view, _), left_bytes = values.choose_view(names, header=header), TABLE_BYTES
+    needs_header = view != MessageView.HEADER and ("ENVELOPE" in names or values.SIZE in names)
 
-    async def read_content_values(content: MessageContent) -> None:
+    async def read_content_values(content: MessageContent) -> int:
         uid = selected.get_membership(content.message).uid
         for name in of_content:
-            values_by_name[name][uid] = await values.CONTENT_FORMATTERS[name](content)
+            values_by_name[name][uid] = await values.read_content_value(name, content)
+        return sum(len(values_by_name[name][uid]) for name in of_content)
 
-    view, lacks_header = values.choose_view(names)
-    async for page in selected.iter_pages(mail, ranges, view, consistency):
+    summaries = values.choose_summaries(names)
+    async for page in selected.iter_pages(mail, ranges, view, consistency, **summaries):
         with_memberships = [(message, selected.get_membership(message)) for message in page]
         for name in names:
             if value := values.RECORD_FORMATTERS.get(name):
@@ -187,12 +211,35 @@ async def _read_from_store(
                     membership.uid: value(message, membership)
                     for message, membership in with_memberships
                 }
-        for offset in range(0, len(page) if of_content else 0, CONCURRENT_READS):
-            await read_each(
-                mail,
-                selected.account,
-                page[offset : offset + CONCURRENT_READS],
-                read_content_values,
-                add_headers=lacks_header,
+        lacking, size_bytes = _copy_summaries(with_memberships, of_content, values_by_name)
+        if needs_header and view == MessageView.BASIC and len(lacking) > CONCURRENT_READS:
+            # The node has no index, so pages with headers need fewer requests.
+            return await _read_from_store(mail, selected, ranges, names, header=True)
+        left_bytes -= size_bytes
+        for offset in range(0, len(lacking), CONCURRENT_READS):
+            some = lacking[offset : offset + CONCURRENT_READS]
+            read = await read_each(
+                mail, selected.account, some, read_content_values, add_headers=needs_header
             )
-    return values_by_name
+            if (left_bytes := left_bytes - sum(size for _, size in read)) <= 0:
+                return values_by_name, selected.get_membership(some[-1]).uid
+        if left_bytes <= 0:
+            return values_by_name, with_memberships[-1][1].uid
+    return values_by_name, 0
+
+
+def _copy_summaries(
+    messages: Sequence[tuple[message_pb2.Message, message_pb2.Membership]],
+    names: Sequence[str],
+    into: dict[str, dict[int, bytes]],
+) -> tuple[list[message_pb2.Message], int]:
+    """Copy the named values from summaries. Return the messages that lack any, and the bytes."""
+    summaries = [(each.uid, message.imap_summary) for message, each in messages] if names else []
+    size_bytes, lacking = 0, set[int]()
+    for name in names:
+        get_value = values.SUMMARY_VALUES.get(name, lambda _: b"")
+        found = {uid: value for uid, summary in summaries if (value := get_value(summary))}
+        into[name] |= found
+        size_bytes += sum(map(len, found.values()))
+        lacking.update(uid for uid, _ in summaries if uid not in found)
+    return [message for message, each in messages if each.uid in lacking], size_bytes

@@ -84,7 +84,7 @@ class _ItemReader:
         await self._content.checkpoint()
         section = item.section
         if section is None:
-            return await values.CONTENT_FORMATTERS[item.name](self._content)
+            return await values.read_content_value(item.name, self._content)
         if item.name.startswith("BINARY"):
             return await self._read_binary_value(item, section)
         byte_range = await self._content.locate_section(section)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from datetime import UTC, datetime
+from operator import attrgetter
+from typing import TypedDict
 
 from mailraft.client import MessageView
 from mailraft.gateway.imap.grammar.output import NIL, format_string
@@ -78,13 +80,42 @@ CONTENT_FORMATTERS: dict[str, Callable[[MessageContent], Awaitable[bytes]]] = {
 }
 
 
+# The content items that a message's IMAP summary provides, unless the value is empty.
+SUMMARY_VALUES: dict[str, Callable[[message_pb2.ImapSummary], bytes]] = {
+    SIZE: lambda summary: b"%d" % summary.size_bytes if summary.size_bytes else b"",
+    "ENVELOPE": attrgetter("envelope"),
+    "BODYSTRUCTURE": attrgetter("body_structure"),
+    "BODYSTRUCTURE/rev2": attrgetter("body_structure"),
+}
+
+
+class SummaryArguments(TypedDict, total=False):
+    """The arguments of get_messages that request IMAP summaries."""
+
+    include_imap_summaries: bool
+    compute_missing_summaries: bool
+
+
+async def read_content_value(name: str, content: MessageContent) -> bytes:
+    """Return an item of CONTENT_FORMATTERS, from the summary of the message if possible."""
+    value = SUMMARY_VALUES[name](content.message.imap_summary) if name in SUMMARY_VALUES else b""
+    return value or await CONTENT_FORMATTERS[name](content)
+
+
+def choose_summaries(names: Collection[str]) -> SummaryArguments:
+    """Return which summaries the named items need. Only a structure is worth parsing a message."""
+    return {
+        "include_imap_summaries": any(each in SUMMARY_VALUES for each in names),
+        "compute_missing_summaries": any(each.startswith("BODYSTRUCTURE") for each in names),
+    }
+
+
 def choose_view(names: Collection[str], *, header: bool = False) -> tuple[MessageView, bool]:
     """Return the message view that provides the named items with the fewest further requests.
 
-    `header` means that the caller also needs the raw header. The second result is true if the
-    items also need the view HEADER, because no view has both the header and the parsed metadata.
+    `header` means that the caller also needs the raw header. The second result is true if that
+    needs another request, because no view has both the header and the parsed metadata.
     """
-    header = header or "ENVELOPE" in names or SIZE in names
     if any(each == "PREVIEW" or each in SEARCHED_FIELDS for each in names):
         return MessageView.FULL, header
     return MessageView.HEADER if header else MessageView.BASIC, False

@@ -17,11 +17,17 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.queries import queries, search, search_scans, uid_gaps
 from mailraft.node.mailstore.queries.text_conditions import Pause
 from mailraft.node.mailstore.queries.threads import ThreadReader
+from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import mailboxes
 from mailraft.node.services.reading.headers import HEADER_MAX_BYTES, PAGE_MESSAGES_MAX, HeaderReader
 from mailraft.node.services.reading.page_bodies import PageBodyReader, fits_in_page
+from mailraft.node.services.reading.page_summaries import (
+    IndexedMessage,
+    IndexedRecord,
+    PageSummaryReader,
+)
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.search import compile_filter
 from mailraft.node.services.reading.summaries import SummaryCache
@@ -34,9 +40,6 @@ from mailraft.wire.server.serialized import SerializedResponse
 UID_PAIRS_MAX = 100_000
 _UID = struct.Struct(">I")
 _CURSOR = struct.Struct(">IIq")  # The UIDVALIDITY, the last UID and the last received time.
-
-# A message with its index among the requested ids, or with its UID.
-_IndexedMessage = tuple[int, message_pb2.Message | None]
 
 _ORDERS = {
     message_pb2.MESSAGE_ORDER_UNSPECIFIED: queries.ListingOrder.UID_ASCENDING,
@@ -63,33 +66,31 @@ async def GetMessage(request: pb.GetMessageRequest, call: HandlerCall) -> pb.Get
     return pb.GetMessageResponse(state=snapshot.state, served=snapshot.served, message=message)
 
 
-async def BatchGetMessages(
-    request: pb.BatchGetMessagesRequest, call: HandlerCall
+class MessageBatchHandler:
+    def __init__(self, search_index: SearchIndex | None = None) -> None:
+        self._search_index = search_index
+
+    async def BatchGetMessages(
+        self, request: pb.BatchGetMessagesRequest, call: HandlerCall
+    ) -> pb.BatchGetMessagesResponse:
+        return await _get_messages(request, self._search_index, call)
+
+
+async def _get_messages(
+    request: pb.BatchGetMessagesRequest, search_index: SearchIndex | None, call: HandlerCall
 ) -> pb.BatchGetMessagesResponse:
     validate.check_account_id(request.account_id)
     message_view = validate.resolve_view(request.view, with_bytes=True)
-    selector = request.messages.WhichOneof("selector")
-    if selector is None:
-        raise validate.bad_field_error("messages", "either ids or uid_set must be set")
+    ids, ranges = request.messages.ids.ids, _parse_selector(request)
     # A page token is valid only with the same selector, so it is bound to the selector's bytes.
     token_scope = (request.account_id, request.messages.SerializeToString(deterministic=True).hex())
     start = _parse_page_token(request.page_token, ("BatchGetMessages", *token_scope), _UID)
-    ids = request.messages.ids.ids
-    ranges: list[tuple[int, int]] = []
-    if selector == "ids":
-        if not 1 <= len(ids) <= limits.PAGE_SIZE_MAX:
-            raise validate.bad_field_error(
-                "messages.ids", f"must contain 1 to {limits.PAGE_SIZE_MAX} ids"
-            )
-        validate.check_unique(ids, "messages.ids")
-    else:
-        ranges = validate.parse_uid_set(request.messages.uid_set, "messages.uid_set")
     snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
     response = pb.BatchGetMessagesResponse(state=snapshot.state, served=snapshot.served)
     converter = convert.MessageConverter(snapshot.view, request.account_id, message_view)
     first, next_position = start[0] if start else 0, 0
-    matches: Iterable[tuple[int, record_pb2.MessageRecord | None]]
-    if selector == "ids":
+    matches: Iterable[IndexedRecord]
+    if ids:
         indexes = range(first, len(ids))
         matches = (
             (index, _find_by_id(snapshot.view, request.account_id, ids[index])) for index in indexes
@@ -99,16 +100,18 @@ async def BatchGetMessages(
         mailbox = queries.get_mailbox(snapshot.view, request.account_id, number)
         converter.add_mailbox(mailbox)
         response.highest_modseq = mailbox.highest_modseq
-        count = PAGE_MESSAGES_MAX if message_view == convert.HEADER else limits.PAGE_SIZE_MAX
         matches, next_position = queries.get_messages_by_uid(
             snapshot.view,
             request.account_id,
             number,
             request.messages.uid_set.uid_validity,
             [(max(low, first), high) for low, high in ranges if high >= first],
-            limits.BODY_PAGE_MESSAGES_MAX if request.body_page_bytes else count,
+            _get_page_size(request),
         )
-    rows: Iterable[_IndexedMessage]
+    summaries = PageSummaryReader(search_index, snapshot, request, call)
+    if request.include_imap_summaries:
+        matches = summaries.track(matches)
+    rows: Iterable[IndexedMessage]
     if request.body_page_bytes:
         rows, cut = await _add_bodies(matches, converter, snapshot, request, response, call)
         next_position = cut or next_position
@@ -119,6 +122,10 @@ async def BatchGetMessages(
             rows, HeaderReader(snapshot.replica, request.account_id, call)
         )
         next_position = cut or next_position
+    if request.include_imap_summaries:
+        rows = list(rows)  # The view is valid only until the first await.
+        if (count := await summaries.add_to(rows)) < len(rows):
+            rows, next_position = rows[:count], rows[count][0]
     budget = ResponseBudget()
     for index, message in rows:
         if message is None:
@@ -136,20 +143,41 @@ async def BatchGetMessages(
     return response
 
 
+def _parse_selector(request: pb.BatchGetMessagesRequest) -> list[tuple[int, int]]:
+    """Validate the selector of a request, and return its UID ranges if it has any."""
+    selector = request.messages.WhichOneof("selector")
+    if selector is None:
+        raise validate.bad_field_error("messages", "either ids or uid_set must be set")
+    if selector != "ids":
+        return validate.parse_uid_set(request.messages.uid_set, "messages.uid_set")
+    if not 1 <= len(request.messages.ids.ids) <= limits.PAGE_SIZE_MAX:
+        raise validate.bad_field_error(
+            "messages.ids", f"must contain 1 to {limits.PAGE_SIZE_MAX} ids"
+        )
+    validate.check_unique(request.messages.ids.ids, "messages.ids")
+    return []
+
+
+def _get_page_size(request: pb.BatchGetMessagesRequest) -> int:
+    if request.body_page_bytes or request.include_imap_summaries:
+        return limits.BODY_PAGE_MESSAGES_MAX
+    return PAGE_MESSAGES_MAX if request.view == convert.HEADER else limits.PAGE_SIZE_MAX
+
+
 async def _add_bodies(
-    matches: Iterable[tuple[int, record_pb2.MessageRecord | None]],
+    matches: Iterable[IndexedRecord],
     converter: convert.MessageConverter,
     snapshot: read_levels.AccountReadView,
     request: pb.BatchGetMessagesRequest,
     response: pb.BatchGetMessagesResponse,
     call: HandlerCall,
-) -> tuple[list[_IndexedMessage], int]:
+) -> tuple[list[IndexedMessage], int]:
     """Add the bodies of as many messages as one page may hold to the response.
 
     Returns those messages and the index or UID of the next message, which is 0 if all were
     processed.
     """
-    rows: list[_IndexedMessage] = []
+    rows: list[IndexedMessage] = []
     located: dict[int, queries.BodyRow] = {}
     left_bytes, cut = min(request.body_page_bytes, limits.BODY_PAGE_MAX_BYTES), 0
     header_max_bytes = HEADER_MAX_BYTES if converter.message_view == convert.HEADER else 0
@@ -172,8 +200,8 @@ async def _add_bodies(
 
 
 async def _add_headers(
-    rows: Iterable[_IndexedMessage], headers: HeaderReader
-) -> tuple[list[_IndexedMessage], int]:
+    rows: Iterable[IndexedMessage], headers: HeaderReader
+) -> tuple[list[IndexedMessage], int]:
     """Add the header to as many messages as one page may read.
 
     Returns those messages and the index or UID of the next message, which is 0 if all were

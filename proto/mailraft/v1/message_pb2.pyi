@@ -111,6 +111,7 @@ class Message(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     CRLF_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     ORIGINAL_ID_FIELD_NUMBER: _builtins.int
+    IMAP_SUMMARY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID is assigned at delivery, is never reused, and does not change when the message is moved
     (the JMAP Email id).
@@ -165,6 +166,10 @@ class Message(_message.Message):
     def derived(self) -> Global___Derived:
         """Set in the views ENVELOPE and FULL. Absent if the message could not be parsed."""
 
+    @_builtins.property
+    def imap_summary(self) -> Global___ImapSummary:
+        """Set only by BatchGetMessages with include_imap_summaries, and only if it is available."""
+
     def __init__(
         self,
         *,
@@ -181,10 +186,11 @@ class Message(_message.Message):
         header: _builtins.bytes = ...,
         crlf_size_bytes: _builtins.int = ...,
         original_id: _builtins.str = ...,
+        imap_summary: Global___ImapSummary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["derived", b"derived"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["derived", b"derived", "imap_summary", b"imap_summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "crlf_size_bytes", b"crlf_size_bytes", "derived", b"derived", "header", b"header", "id", b"id", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "original_id", b"original_id", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "crlf_size_bytes", b"crlf_size_bytes", "derived", b"derived", "header", b"header", "id", b"id", "imap_summary", b"imap_summary", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "original_id", b"original_id", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -152,6 +152,8 @@ class BatchGetMessagesRequest(_message.Message):
     ACCEPT_ZSTD_FIELD_NUMBER: _builtins.int
     ACCEPT_DICTIONARY_FIELD_NUMBER: _builtins.int
     DEFER_COLD_READ_FIELD_NUMBER: _builtins.int
+    INCLUDE_IMAP_SUMMARIES_FIELD_NUMBER: _builtins.int
+    COMPUTE_MISSING_SUMMARIES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     view: _message_pb2.MessageView.ValueType
     page_token: _builtins.str
@@ -165,6 +167,12 @@ class BatchGetMessagesRequest(_message.Message):
     """As in GetBlobRequest. These fields apply to `bodies`."""
     accept_dictionary: _builtins.int
     defer_cold_read: _builtins.bool
+    include_imap_summaries: _builtins.bool
+    """Sets Message.imap_summary for the messages that the search index has. A page then has at most
+    250 messages. Nodes before 0.6.0 ignore it.
+    """
+    compute_missing_summaries: _builtins.bool
+    """With include_imap_summaries: parses the other messages, unless they are cold or exceed 256 KiB."""
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -185,10 +193,12 @@ class BatchGetMessagesRequest(_message.Message):
         accept_zstd: _builtins.bool = ...,
         accept_dictionary: _builtins.int = ...,
         defer_cold_read: _builtins.bool = ...,
+        include_imap_summaries: _builtins.bool = ...,
+        compute_missing_summaries: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_dictionary", b"accept_dictionary", "accept_zstd", b"accept_zstd", "account_id", b"account_id", "body_page_bytes", b"body_page_bytes", "defer_cold_read", b"defer_cold_read", "messages", b"messages", "page_token", b"page_token", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_dictionary", b"accept_dictionary", "accept_zstd", b"accept_zstd", "account_id", b"account_id", "body_page_bytes", b"body_page_bytes", "compute_missing_summaries", b"compute_missing_summaries", "defer_cold_read", b"defer_cold_read", "include_imap_summaries", b"include_imap_summaries", "messages", b"messages", "page_token", b"page_token", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -149,7 +149,7 @@ async def test_the_structure_of_a_local_digest_takes_no_read_for_each_part(clust
     monkeypatch.setattr(
         blob_source, "read_local", lambda *each: reads.append(each) or read_local(*each)
     )
-    [[response]] = (await run_imap(cluster, ["FETCH * (BODYSTRUCTURE)"])).values()
+    [[response]] = (await run_imap(cluster, ["FETCH * (BODY)"])).values()
     assert response.count('"plain" (("Bob"') == 20
     assert len(reads) == 2  # The node parses the message, and the gateway fetches it.
 

@@ -37,6 +37,7 @@ async def test_responses_are_the_same_with_and_without_the_cache(
 ) -> None:
     """Gateways with and without a cache agree, whichever made the changes and after any lag."""
     monkeypatch.setattr(limits, "PAGE_SIZE_MAX", page_size)
+    monkeypatch.setattr(limits, "BODY_PAGE_MESSAGES_MAX", page_size)
     monkeypatch.setattr(indexes, "PAGES_MAX", 2)
     monkeypatch.setattr(tables, "ROWS_OF_CONTENT_MAX", 3)
     rng = random.Random(page_size)
