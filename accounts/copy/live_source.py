@@ -12,7 +12,7 @@ from mailraft.client import AsyncClient, ObjectType
 from mailraft.client.calls import INBOX_ID, MAILBOXES_PAGE
 from mailraft.v1 import common_pb2, document_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import errors, tokens
-from mailraft.wire.limits import PAGE_SIZE_MAX
+from mailraft.wire.limits import BODY_IN_PAGE_MAX_BYTES, PAGE_SIZE_MAX
 
 _LISTINGS_MAX = 100
 
@@ -61,6 +61,10 @@ class LiveSource:
             self._has_had_documents |= bool(documents)
         inbox = next(each for each in mailboxes if each.id == INBOX_ID)
         return SourceScan(state, mailboxes, inbox, documents, is_complete=everything)
+
+    async def read_small_bodies(self, messages: Sequence[message_pb2.Message]) -> dict[str, bytes]:
+        ids = [each.id for each in messages if each.size_bytes <= BODY_IN_PAGE_MAX_BYTES]
+        return await self._client.fetch_small_bodies(self._account_id, ids)
 
     async def read_body(self, message: message_pb2.Message) -> bytes | None:
         try:

@@ -133,9 +133,12 @@ class MessageWriter:
             self._last_uids[mailbox_id] = _find_uid(response.changed[-1].memberships, mailbox_id)
 
     async def _append(self, batch: Sequence[Message], source_id: str, target_id: str) -> None:
-        bodies = await asyncio.gather(*map(self._source.read_body, batch), return_exceptions=True)
+        small = await self._source.read_small_bodies(batch)
+        reads = [self._source.read_body(each) for each in batch if each.id not in small]
+        others = iter(await asyncio.gather(*reads, return_exceptions=True))
         originals, new = list[Message](), list[NewMessage]()
-        for original, raw in zip(batch, bodies, strict=True):
+        for original in batch:
+            raw = small[original.id] if original.id in small else next(others)
             if isinstance(raw, bytes):
                 time = _EPOCH + dt.timedelta(milliseconds=original.internal_time_ms)
                 deleted = get_memberships(original)[source_id]

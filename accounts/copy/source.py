@@ -39,6 +39,9 @@ class CopySource(Protocol):
         Returns None if `everything` is false and nothing has changed since the last scan.
         """
 
+    async def read_small_bodies(self, messages: Sequence[message_pb2.Message]) -> dict[str, bytes]:
+        """Return the bytes of those messages that are cheaper to read together, by message id."""
+
     async def read_body(self, message: message_pb2.Message) -> bytes | None:
         """Return the bytes of a message, or None if it has been expunged since the scan.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from mailraft.client import AsyncClient, MailraftError
@@ -16,6 +16,7 @@ from mailraft.gateway.common.command_errors import (
 )
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.stream import LineTooLongError
+from mailraft.gateway.mailboxes.read_ahead import DownloadBudget
 from mailraft.gateway.pop3.listing import ListingCache
 from mailraft.gateway.pop3.maildrop import Maildrop
 from mailraft.gateway.pop3.settings import Pop3Options
@@ -41,6 +42,7 @@ class Pop3ServerState:
     tls: ssl.SSLContext | None
     metrics: GatewayMetrics
     listings: ListingCache
+    downloads: DownloadBudget = field(default_factory=DownloadBudget)
 
 
 class Pop3Connection(CommandConnection):
@@ -70,7 +72,7 @@ class Pop3Connection(CommandConnection):
         self.login.start_session(user)
         client = shared.client.for_incarnation(user.account_id, user.incarnation)
         listing = await shared.listings.read(client, user.account_id)
-        self._maildrop = Maildrop(client, user.account_id, listing)
+        self._maildrop = Maildrop(client, user.account_id, listing, shared.downloads)
 
     async def store_seen_flags(self) -> None:
         r"""Set \Seen on the retrieved messages. A failure does not concern a POP3 client."""

@@ -7,13 +7,15 @@ from itertools import islice
 from typing import Final
 
 from mailraft.accounts.retry import write_once
-from mailraft.client import AsyncClient, MessageView, errors
+from mailraft.client import AsyncClient
 from mailraft.gateway.common.command_errors import (
     InvalidCommandError,
 )
 from mailraft.gateway.mailboxes.content import MessageContent
 from mailraft.gateway.mailboxes.flags import SEEN
+from mailraft.gateway.mailboxes.read_ahead import DownloadBudget
 from mailraft.gateway.pop3.listing import InboxListing
+from mailraft.gateway.pop3.message_reader import MessageReader
 from mailraft.v1 import common_pb2
 
 MESSAGES_PER_WRITE: Final = 1_000
@@ -27,8 +29,11 @@ class Maildrop:
     marked as deleted.
     """
 
-    def __init__(self, client: AsyncClient, account: str, listing: InboxListing) -> None:
+    def __init__(
+        self, client: AsyncClient, account: str, listing: InboxListing, downloads: DownloadBudget
+    ) -> None:
         self._client, self._account, self._listing = client, account, listing
+        self._reader = MessageReader(client, account, listing, downloads)
         self._unreadable = bytearray(len(listing.uids))
         self.reset()
 
@@ -76,12 +81,9 @@ class Maildrop:
 
     async def open_message(self, number: int, *, with_header: bool = False) -> MessageContent:
         """Return the content of a message. Raises MessageNotFoundError if it has left the INBOX."""
-        view = MessageView.HEADER if with_header else MessageView.BASIC
-        uid_set = self._listing.to_uid_set([self._listing.uids[number - 1]])
-        page = await self._client.get_messages(self._account, uid_set, view=view)
-        if not page.messages:
-            raise errors.MessageNotFoundError
-        return MessageContent(self._client, self._account, page.messages[0])
+        if with_header:
+            return await self._reader.open_header(number - 1)
+        return await self._reader.open(number - 1)
 
     async def expunge_deleted(self) -> int:
         """Remove the marked messages from the INBOX, and return how many were marked.

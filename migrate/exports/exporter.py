@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from mailraft.v1 import account_pb2, mailbox_pb2, message_pb2
 
 PAGE_SIZE = 1000
-# These limit the message bodies that are fetched concurrently.
-CONCURRENT_FETCHES_MAX = 16
-CONCURRENT_FETCHES_MAX_BYTES = 32 * 1024 * 1024
+# These limit the messages that are read before they are written.
+BATCH_MESSAGES_MAX, BATCH_MAX_BYTES = 250, 32 * 1024 * 1024
+CONCURRENT_FETCHES_MAX = 16  # This limits the reads of bodies that no page contains.
 INBOX_ROLE = 1
 
 _TARGETS: dict[ExportFormat, type[ExportTarget]] = {
@@ -233,8 +233,15 @@ class Exporter:
         return [each async for each in self._client.iter_selected_messages(self._account, ids)]
 
     async def _export(self, group: list[IndexEntry]) -> None:
-        bodies = await asyncio.gather(*(self._fetch(each) for each in group))
-        fetched = [(each, raw) for each, raw in zip(group, bodies, strict=True) if raw is not None]
+        ids = [each.message_id for each in group]
+        bodies = await self._client.fetch_small_bodies(self._account, ids)
+        others = [each for each in group if each.message_id not in bodies]
+        for start in range(0, len(others), CONCURRENT_FETCHES_MAX):
+            some = others[start : start + CONCURRENT_FETCHES_MAX]
+            for each, raw in zip(some, await asyncio.gather(*map(self._fetch, some)), strict=True):
+                if raw is not None:
+                    bodies[each.message_id] = raw
+        fetched = [(each, bodies[each.message_id]) for each in group if each.message_id in bodies]
         self._target.add(fetched)
         self._report.exported += len(fetched)
 
@@ -287,12 +294,12 @@ def _build_message_entry(
 
 
 def _split_into_batches(entries: list[IndexEntry]) -> Iterator[list[IndexEntry]]:
-    """Split index entries into batches whose message bodies are fetched concurrently."""
+    """Split index entries into batches whose message bodies are held in memory together."""
     group: list[IndexEntry] = []
     size_bytes = 0
     for entry in entries:
-        exceeds_limit = size_bytes + entry.size_bytes > CONCURRENT_FETCHES_MAX_BYTES
-        if group and (len(group) >= CONCURRENT_FETCHES_MAX or exceeds_limit):
+        exceeds_limit = size_bytes + entry.size_bytes > BATCH_MAX_BYTES
+        if group and (len(group) >= BATCH_MESSAGES_MAX or exceeds_limit):
             yield group
             group, size_bytes = [], 0
         group.append(entry)

@@ -96,6 +96,9 @@ class BackupSnapshotSource:
         """Return the stored record of one of the messages."""
         return self.snapshot.read_message(tokens.parse_message_id(message.id))
 
+    async def read_small_bodies(self, messages: Sequence[message_pb2.Message]) -> dict[str, bytes]:
+        return {}  # A snapshot is local, so there are no calls to save.
+
     async def read_body(self, message: message_pb2.Message) -> bytes:
         record = self.read_record(message)
         try:

@@ -14,6 +14,7 @@ from mailraft.accounts.uidls.saved_uidls import SavedUidl, save_uidls
 from mailraft.client import AsyncClient, Consistency, MessageView, PutDocument, errors
 from mailraft.gateway.pop3 import listing, mail_commands, maildrop
 from mailraft.gateway.pop3.transfer import MessageEncoder
+from mailraft.node.services.reading.page_bodies import PageBodyReader
 from mailraft.v1 import common_pb2
 from managesieve_client import PASSWORD_HASH
 from pop3_client import connect_pop3, is_multi_line, read_maildrop, run_pop3
@@ -172,6 +173,7 @@ async def test_an_outage_loses_no_mail(pop3_port, store, monkeypatch):
     await store.append("alice", MESSAGES[:2])
     async with connect_pop3(pop3_port) as client:
         with monkeypatch.context() as patch:
+            patch.setattr(PageBodyReader, "_fill", lambda *_: None)
             patch.setattr(AsyncClient, "fetch_body", fail_with(errors.UnavailableError))
             client.writer.write(b"RETR 1\r\nDELE 1\r\nTOP 2 1\r\n")
             assert [(await client.read()).result for _ in range(3)] == ["-ERR SYS/TEMP"] * 3
@@ -250,6 +252,7 @@ async def test_a_corrupt_message_does_not_block_the_others(pop3_port, store, mon
 
     with monkeypatch.context() as patch:
         patch.setattr(AsyncClient, "get_messages", fail_for_headers)
+        patch.setattr(PageBodyReader, "_fill", lambda *_: None)
         patch.setattr(AsyncClient, "fetch_body", fail_for_one)
         async with connect_pop3(pop3_port) as client:
             assert (await client("LIST")).lines == ["1 23", "2 27"]
