@@ -1,4 +1,4 @@
-"""The method of AsyncClient that lists the flags of many messages."""
+"""The methods of AsyncClient that list only the flags or the parsed metadata of many messages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from mailraft.wire import errors
 
 
 class FlagCalls(ClientBase):
-    """The part of the client API that lists the flags of a mailbox."""
+    """The part of the client API that lists one property of the messages of a mailbox."""
 
     async def list_flags(
         self, account_id: str, uid_set: common_pb2.UidSet, **args: Unpack[ReadArgs]
@@ -37,6 +37,41 @@ class FlagCalls(ClientBase):
             )
             return _pack_flags(await self._read(fallback, args), uid_set.mailbox_id)
         return response
+
+    async def list_derived(
+        self, account_id: str, uid_set: common_pb2.UidSet, **args: Unpack[ReadArgs]
+    ) -> pb.ListDerivedResponse:
+        """Return one page of the UIDs and the parsed metadata of messages, in UID order.
+
+        The message `uids[n]` has the envelope and the preview in `derived[n]`. Unknown UIDs are
+        skipped. Unless `next_uid` is 0, call again for the UIDs from `next_uid` on.
+
+        Raises MailboxNotFoundError or UidValidityMismatchError.
+        """
+        request = pb.ListDerivedRequest(account_id=account_id, uid_set=uid_set)
+        try:
+            response: pb.ListDerivedResponse = await self._read(request, args)
+        except errors.UnimplementedError:
+            # The node or the router is older than 0.6.0.
+            fallback = pb.BatchGetMessagesRequest(
+                account_id=account_id,
+                messages=common_pb2.MessageSelector(uid_set=uid_set),
+                view=message_pb2.MESSAGE_VIEW_FULL,
+            )
+            return _pack_derived(await self._read(fallback, args), uid_set.mailbox_id)
+        return response
+
+
+def _pack_derived(page: pb.BatchGetMessagesResponse, mailbox_id: str) -> pb.ListDerivedResponse:
+    packed = pb.ListDerivedResponse(state=page.state, served=page.served)
+    for message in page.messages:
+        packed.uids.extend(
+            each.uid for each in message.memberships if each.mailbox_id == mailbox_id
+        )
+        packed.derived.append(message.derived)
+    if page.next_page_token:
+        packed.next_uid = packed.uids[-1] + 1
+    return packed
 
 
 def _pack_flags(page: pb.BatchGetMessagesResponse, mailbox_id: str) -> pb.ListFlagsResponse:

@@ -21,7 +21,7 @@ from mailraft.node.services.base import (
 )
 from mailraft.node.services.batch import BatchHandler
 from mailraft.node.services.cluster import ClusterHandler, Maps
-from mailraft.node.services.reading import blobs, flags, messages, recoverable
+from mailraft.node.services.reading import blobs, derived, flags, messages, recoverable
 from mailraft.node.services.reading import documents as document_reads
 from mailraft.node.services.reading.display import DisplayHandler
 from mailraft.node.services.reading.mailboxes import MailboxReadHandler
@@ -70,7 +70,8 @@ def create_services(
             changes,
             delivery,
             expunge,
-            flags,
+            derived,
+            flags.FlagHandler(),
             keywords,
             messages,
             moves,

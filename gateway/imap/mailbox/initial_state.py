@@ -11,7 +11,6 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.mailboxes import flags, uids
 from mailraft.v1 import mailbox_pb2
-from mailraft.v1.search_pb2 import FilterList, MessageFilter
 
 # The first unseen message is only a hint, and is not worth a long search. At most SEEN_MAX seen
 # messages are searched at each end of the mailbox, and at most UNSEEN_MAX unseen ones at its newer
@@ -53,21 +52,27 @@ async def read_uids(
 async def _find_first_unseen(
     mail: AsyncClient, selected: SelectedMailbox, known: uids.UidMap, count: int
 ) -> int:
-    async def search_unseen(first: int, last: int) -> uids.Ranges:
-        span = known.to_uid(max(first, 1)), known.to_uid(min(last, len(known)))
-        # The count of unseen messages does not include later changes.
-        later = MessageFilter(modseq_min=selected.modseq + 1)
-        conditions = [
-            MessageFilter(uid_set=selected.to_uid_sets([span])[0]),
-            MessageFilter(not_keyword=flags.SEEN),
-            *([MessageFilter(none_of=FilterList(filters=[later]))] if first > 1 else []),
-        ]
-        condition = MessageFilter(all_of=FilterList(filters=conditions))
-        return list(await mail.search_uids(selected.account, condition, selected.mailbox_id))
+    async def list_unseen(first: int, last: int) -> list[tuple[int, int]]:
+        """Return the UIDs and MODSEQs of the unseen messages between two sequence numbers."""
+        start, end = known.to_uid(max(first, 1)), known.to_uid(min(last, len(known)))
+        found = []
+        while start:
+            page = await mail.list_flags(selected.account, selected.to_uid_sets([(start, end)])[0])
+            is_unseen = [flags.SEEN not in each.keywords for each in page.flag_sets]
+            rows = zip(page.uids[:], page.modseqs[:], page.flag_set_indexes[:], strict=True)
+            found += [(uid, modseq) for uid, modseq, index in rows if is_unseen[index]]
+            start = page.next_uid
+        return found
 
     if count <= UNSEEN_MAX:
-        newest = await search_unseen(len(known) - count - SEEN_MAX + 1, len(known))
-        if uids.count(newest) >= count:
-            return newest[0][0]
-    oldest = await search_unseen(1, SEEN_MAX + 1)
+        first = len(known) - count - SEEN_MAX + 1
+        # The count of unseen messages does not include later changes.
+        newest = [
+            uid
+            for uid, modseq in await list_unseen(first, len(known))
+            if first <= 1 or modseq <= selected.modseq
+        ]
+        if len(newest) >= count:
+            return newest[0]
+    oldest = await list_unseen(1, SEEN_MAX + 1)
     return oldest[0][0] if oldest else 0

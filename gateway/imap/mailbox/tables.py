@@ -167,9 +167,13 @@ async def _read_missing_values(
     if MUTABLE_COLUMNS.keys() & incomplete_names:
         incomplete_names = list({*incomplete_names, *MUTABLE_COLUMNS})
     missing = {uid for column in known.values() for uid in batch if uid not in column}
-    values_by_name, last_uid = await _read_from_store(
-        mail, selected, uids.group_consecutive(sorted(missing)), incomplete_names
-    )
+    if all(each in values.SEARCHED_FIELDS for each in incomplete_names):
+        values_by_name = await _read_searched_fields(mail, selected, missing, incomplete_names)
+        last_uid = 0
+    else:
+        values_by_name, last_uid = await _read_from_store(
+            mail, selected, uids.group_consecutive(sorted(missing)), incomplete_names
+        )
     index.record_read_modseq(selected.exposed_modseq)
     index.store_columns(values_by_name, modseq)
     for name in names:
@@ -177,6 +181,22 @@ async def _read_missing_values(
     expunged = {uid for name in incomplete_names for uid in missing - values_by_name[name].keys()}
     count = bisect_right(batch, last_uid) if last_uid else len(batch)
     return _build_table([uid for uid in batch[:count] if uid not in expunged], known), batch[count:]
+
+
+async def _read_searched_fields(
+    mail: AsyncClient, selected: SelectedMailbox, wanted: set[int], names: Sequence[str]
+) -> dict[str, dict[int, bytes]]:
+    columns: dict[str, dict[int, bytes]] = {name: {} for name in names}
+    ranges, pacer = _cover_with_ranges(selected.uid_map, sorted(wanted)), Pacer()
+    while ranges:
+        [uid_set] = selected.to_uid_sets(ranges)
+        page = await mail.list_derived(selected.account, uid_set, consistency=Consistency.SESSION)
+        rows = list(zip(page.uids[:], page.derived[:], strict=True))
+        for name, column in columns.items():
+            column.update({uid: values.format_searched_field(each, name) for uid, each in rows})
+            await pacer.checkpoint()
+        ranges = uids.subtract(ranges, [(0, page.next_uid - 1)]) if page.next_uid else []
+    return columns
 
 
 async def _read_from_store(

@@ -40,15 +40,16 @@ def _format_date_time(time_ms: int) -> bytes:
     return f'"{moment.day:02}-{month}-{moment.year:04} {moment:%H:%M:%S} +0000"'.encode()
 
 
-def _make_field_formatter(name: str) -> _RecordFormatter:
-    def text(message: message_pb2.Message, _: message_pb2.Membership) -> bytes:
-        derived = message.derived
-        if derived.truncated:
-            return TRUNCATED
-        folded_value = fold_field(derived, name)
-        return ABSENT if folded_value is None else folded_value.encode()
+def format_searched_field(derived: message_pb2.Derived, name: str) -> bytes:
+    """Return the folded text of one of SEARCHED_FIELDS, or ABSENT or TRUNCATED."""
+    if derived.truncated:
+        return TRUNCATED
+    folded_value = fold_field(derived, name.lower())
+    return ABSENT if folded_value is None else folded_value.encode()
 
-    return text
+
+def _make_field_formatter(name: str) -> _RecordFormatter:
+    return lambda message, _: format_searched_field(message.derived, name)
 
 
 async def _format_size(content: MessageContent) -> bytes:
@@ -68,7 +69,7 @@ RECORD_FORMATTERS: dict[str, _RecordFormatter] = {
     "THREADID": lambda message, _: f"({message.thread_id})".encode() if message.thread_id else NIL,
     "SAVEDATE": lambda _, membership: _format_date_time(membership.saved_time_ms),
     "PREVIEW": lambda message, _: format_string(message.derived.preview[:_PREVIEW_CHARS].encode()),
-    **{name: _make_field_formatter(name.lower()) for name in SEARCHED_FIELDS},
+    **{name: _make_field_formatter(name) for name in SEARCHED_FIELDS},
 }
 CONTENT_FORMATTERS: dict[str, Callable[[MessageContent], Awaitable[bytes]]] = {
     SIZE: _format_size,

@@ -86,7 +86,10 @@ class PageCache(Collector):
             return None
         account_id = request.account_id
         state = self._mailboxes.get((account_id, mailbox.mailbox))
-        validators, modseq = _list_validators(snapshot, mailbox), snapshot.account.modseq
+        validators, modseq = (
+            (*identify_history(snapshot, mailbox), mailbox.highest_modseq),
+            snapshot.account.modseq,
+        )
         if state is None:
             state = self._mailboxes[account_id, mailbox.mailbox] = _MailboxState(validators, modseq)
         elif state.validators != validators or (
@@ -146,15 +149,14 @@ class PageCache(Collector):
         )
 
 
-def _list_validators(
+def identify_history(
     snapshot: AccountReadView, mailbox: record_pb2.MailboxRecord
 ) -> tuple[object, ...]:
-    """Return the values that must be equal for two reads of a mailbox to share their pages."""
+    """Return the values that must be equal for two MODSEQs of a mailbox to be comparable."""
     account = snapshot.account
     return (
         snapshot.replica.cache_token,
         account.restore_epoch,
         account.creation_index,
         mailbox.uid_validity,
-        mailbox.highest_modseq,
     )

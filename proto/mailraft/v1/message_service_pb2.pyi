@@ -655,6 +655,76 @@ class FlagSet(_message.Message):
 Global___FlagSet: _TypeAlias = FlagSet  # noqa: Y015
 
 @_typing.final
+class ListDerivedRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    UID_SET_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def uid_set(self) -> _common_pb2.UidSet:
+        """The messages to list. UIDs that do not exist are ignored."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        uid_set: _common_pb2.UidSet | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options", "uid_set", b"uid_set"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "read_options", b"read_options", "uid_set", b"uid_set"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListDerivedRequest: _TypeAlias = ListDerivedRequest  # noqa: Y015
+
+@_typing.final
+class ListDerivedResponse(_message.Message):
+    """One page of at most 1,000 messages, all read at `state`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    UIDS_FIELD_NUMBER: _builtins.int
+    DERIVED_FIELD_NUMBER: _builtins.int
+    NEXT_UID_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    next_uid: _builtins.int
+    """If not 0, the page ended before this UID, and the caller requests the UIDs from here on again."""
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def uids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In ascending order."""
+
+    @_builtins.property
+    def derived(self) -> _containers.RepeatedCompositeFieldContainer[_message_pb2.Derived]:
+        """One item for each UID, as in the view FULL. It is empty if the message could not be parsed."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        uids: _abc.Iterable[_builtins.int] | None = ...,
+        derived: _abc.Iterable[_message_pb2.Derived] | None = ...,
+        next_uid: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["derived", b"derived", "next_uid", b"next_uid", "served", b"served", "state", b"state", "uids", b"uids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListDerivedResponse: _TypeAlias = ListDerivedResponse  # noqa: Y015
+
+@_typing.final
 class ModifyKeywordsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

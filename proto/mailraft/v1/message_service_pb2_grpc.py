@@ -85,6 +85,11 @@ class MessageServiceStub:
                 request_serializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsResponse.FromString,
                 _registered_method=True)
+        self.ListDerived = channel.unary_unary(
+                '/mailraft.v1.MessageService/ListDerived',
+                request_serializer=mailraft_dot_v1_dot_message__service__pb2.ListDerivedRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListDerivedResponse.FromString,
+                _registered_method=True)
         self.SearchMessages = channel.unary_unary(
                 '/mailraft.v1.MessageService/SearchMessages',
                 request_serializer=mailraft_dot_v1_dot_search__pb2.SearchMessagesRequest.SerializeToString,
@@ -229,6 +234,15 @@ class MessageServiceServicer:
         """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
         fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
         MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListDerived(self, request, context):
+        """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
+        BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
+        UID_VALIDITY_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -385,6 +399,11 @@ def add_MessageServiceServicer_to_server(servicer, server):
                     servicer.ListFlags,
                     request_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_message__service__pb2.ListFlagsResponse.SerializeToString,
+            ),
+            'ListDerived': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListDerived,
+                    request_deserializer=mailraft_dot_v1_dot_message__service__pb2.ListDerivedRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_message__service__pb2.ListDerivedResponse.SerializeToString,
             ),
             'SearchMessages': grpc.unary_unary_rpc_method_handler(
                     servicer.SearchMessages,
@@ -676,6 +695,33 @@ class MessageService:
             '/mailraft.v1.MessageService/ListFlags',
             mailraft_dot_v1_dot_message__service__pb2.ListFlagsRequest.SerializeToString,
             mailraft_dot_v1_dot_message__service__pb2.ListFlagsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListDerived(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.MessageService/ListDerived',
+            mailraft_dot_v1_dot_message__service__pb2.ListDerivedRequest.SerializeToString,
+            mailraft_dot_v1_dot_message__service__pb2.ListDerivedResponse.FromString,
             options,
             channel_credentials,
             insecure,

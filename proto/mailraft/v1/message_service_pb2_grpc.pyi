@@ -81,6 +81,11 @@ class MessageServiceStub:
     fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
     MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
     """
+    ListDerived: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.ListDerivedRequest, _message_service_pb2.ListDerivedResponse]
+    """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
+    BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
+    UID_VALIDITY_MISMATCH.
+    """
     SearchMessages: _grpc.UnaryUnaryMultiCallable[_search_pb2.SearchMessagesRequest, _search_pb2.SearchMessagesResponse]
     """Searches the messages of an account or of one mailbox. Errors: MAILBOX_NOT_FOUND,
     UID_VALIDITY_MISMATCH, BAD_PAGE_TOKEN, FILTER_UNSUPPORTED.
@@ -187,6 +192,11 @@ class MessageServiceAsyncStub(MessageServiceStub):
     """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
     fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
     MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+    """
+    ListDerived: _aio.UnaryUnaryMultiCallable[_message_service_pb2.ListDerivedRequest, _message_service_pb2.ListDerivedResponse]  # type: ignore[assignment]
+    """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
+    BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
+    UID_VALIDITY_MISMATCH.
     """
     SearchMessages: _aio.UnaryUnaryMultiCallable[_search_pb2.SearchMessagesRequest, _search_pb2.SearchMessagesResponse]  # type: ignore[assignment]
     """Searches the messages of an account or of one mailbox. Errors: MAILBOX_NOT_FOUND,
@@ -339,6 +349,17 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         """Lists the UIDs, MODSEQs and flags of messages in packed form (FETCH FLAGS in IMAP), at a
         fraction of the cost of BatchGetMessages. Servers before 0.5.0 return UNIMPLEMENTED. Errors:
         MAILBOX_NOT_FOUND, UID_VALIDITY_MISMATCH.
+        """
+
+    @_abc_1.abstractmethod
+    def ListDerived(
+        self,
+        request: _message_service_pb2.ListDerivedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_message_service_pb2.ListDerivedResponse, _abc.Awaitable[_message_service_pb2.ListDerivedResponse]]:
+        """Lists only the UIDs and the parsed metadata of messages, at a fraction of the cost of
+        BatchGetMessages. Servers before 0.6.0 return UNIMPLEMENTED. Errors: MAILBOX_NOT_FOUND,
+        UID_VALIDITY_MISMATCH.
         """
 
     @_abc_1.abstractmethod
