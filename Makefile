@@ -93,9 +93,9 @@ bench: $(VENV) ## list the benchmarks, or run one (NAME=benchmark; QUICK=1 for a
 	@$(BIN)/python -m bench $(NAME) $(BENCH_OPTIONS)
 
 # `make NAME` is short for `make bench NAME=NAME`.
-BENCHMARKS := bulk cold compare failover imap imap-growth imap-idle imap-large-messages \
-	imap-million import large load mailbox-size micro placement pop3 profile query rehearse scale \
-	search sieve tradeoffs witness written
+BENCHMARKS := bulk cold compare failover imap imap-first-syncs imap-growth imap-idle \
+	imap-large-messages imap-million import large load mailbox-size micro placement pop3 profile \
+	query rehearse scale search sieve tradeoffs witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@
@@ -105,12 +105,12 @@ $(BENCHMARKS):
 bench-check: $(VENV)
 	@$(BIN)/python -m bench micro --check
 
-# Install the systems that `make compare` measures, as root. Debian starts their services; the
-# benchmark starts its own instances and does not need those.
+# Install the systems that `make compare` and `make imap` measure, as root. Debian starts their
+# services; the benchmarks start their own instances and do not need those.
 .PHONY: compare-deps
 compare-deps: $(VENV)
 	@apt-get update --quiet && apt-get install --yes --quiet --no-install-recommends \
-		etcd-server postgresql-15 dovecot-imapd dovecot-lmtpd
+		etcd-server postgresql-15 dovecot-imapd dovecot-lmtpd dovecot-pop3d isync
 	@echo "NATS is installed in .venv. Stop the services that Debian started: systemctl stop etcd ..."
 
 .PHONY: lint

@@ -29,6 +29,12 @@ def write(name: str, lines: Iterable[str], page: Path = PAGE) -> None:
     print(f"written to {page.name}, section {name}")
 
 
+def save_report(name: str, text: str) -> None:
+    """Write the results so far to build/NAME.md, where they survive a later failure."""
+    (ROOT / "build").mkdir(exist_ok=True)
+    (ROOT / "build" / f"{name}.md").write_text(text, "utf-8")
+
+
 def format_provenance(command: str) -> str:
     """Return a section's provenance line: command, date, version, machine and Python version."""
     return (
@@ -48,16 +54,25 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
 
 
 def describe_commit() -> str:
-    """Return the abbreviated hash of the current commit, marked if the tree is dirty."""
+    """Return the abbreviated hash of the current commit, marked if the tree is dirty.
+
+    The page is ignored, because an earlier benchmark of the same commit may have rewritten it.
+    """
+    commit = _run_git("describe", "--always", "--exclude=*") or "no commit"
+    changes = _run_git("diff", "--name-only", "HEAD", "--", f":!{PAGE.relative_to(ROOT)}")
+    return f"{commit}-dirty" if changes else commit
+
+
+def _run_git(*arguments: str) -> str:
     process = subprocess.run(
-        ["git", "describe", "--always", "--dirty", "--exclude=*"],
+        ["git", *arguments],
         cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=GIT_DEADLINE_S,
         check=False,
     )
-    return process.stdout.strip() or "no commit"
+    return process.stdout.strip()
 
 
 def _processor() -> str:

@@ -140,11 +140,16 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 def cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU seconds of the processes and their descendants, including exited ones."""
+    return sum_cpu_s(list_descendants(pids))
+
+
+def sum_cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU seconds of exactly these processes, and of their children that have exited."""
     used = 0.0
-    for process in _list_processes(pids):
+    for pid in pids:
         with suppress(psutil.NoSuchProcess, OSError):  # The process may have exited.
-            times = process.cpu_times()
-            used += _read_cpu_clock_s(process.pid) + times.children_user + times.children_system
+            times = psutil.Process(pid).cpu_times()
+            used += _read_cpu_clock_s(pid) + times.children_user + times.children_system
     return used
 
 
@@ -156,17 +161,17 @@ def _read_cpu_clock_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def dirtied_bytes(pids: Iterable[int]) -> int:
-    """Return the bytes that the processes and their descendants have written to files."""
+def sum_dirtied_bytes(pids: Iterable[int]) -> int:
+    """Return the bytes that exactly these processes have written to files."""
     written = 0
-    for process in _list_processes(pids):
+    for pid in pids:
         # The counters of an exited process are not readable.
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
-            written += process.io_counters().write_bytes
+            written += psutil.Process(pid).io_counters().write_bytes
     return written
 
 
-def _list_processes(pids: Iterable[int]) -> Iterator[psutil.Process]:
+def list_descendants(pids: Iterable[int]) -> Iterator[int]:
     """Yield the processes and their descendants. psutil would scan /proc once for each of them."""
     children: dict[int, list[int]] = {}
     for pid in psutil.pids():
@@ -177,8 +182,7 @@ def _list_processes(pids: Iterable[int]) -> Iterator[psutil.Process]:
     while pending:
         pid = pending.pop()
         pending += children.pop(pid, [])
-        with suppress(psutil.NoSuchProcess):
-            yield psutil.Process(pid)
+        yield pid
 
 
 def memory_mib(pid: int) -> float:

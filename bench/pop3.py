@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from bench import figures
-from bench.imap.client import PASSWORD
 from bench.imap.probe import ProbedGateway, probed_gateway
+from bench.logins import PASSWORD
 from mailraft.accounts.uidls.saved_uidls import SavedUidl, save_uidls
 from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions

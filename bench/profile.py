@@ -25,7 +25,7 @@ import uvloop
 
 from bench import figures
 from bench.compare import message_source
-from bench.compare.deferred import require_idle, wait_for_deferred_work
+from bench.compare.deferred import measure_idle_cost, require_idle, wait_for_deferred_work
 from bench.compare.interface import Fill
 from bench.compare.mailraft_peer import MailraftClient
 from bench.compare.mailraft_server import MailraftServer
@@ -33,8 +33,12 @@ from bench.compare.results import QUICK, ComparisonScale
 from bench.compare.rows import ROWS
 from bench.harness import Workload, cpu_s, run, run_units
 
-# Each workload takes the title of the row of the same name, if that row has a baseline.
-TITLES: Final = {row.work: row.title for row in ROWS if row.name == row.work and row.baseline}
+# Each workload takes the title of the row of the same name, if it uses gRPC and is no duplicate.
+TITLES: Final = {
+    row.work: row.title
+    for row in ROWS
+    if row.name == row.work != "deliver128c" and row.baseline != "dovecot"
+}
 # Components by a substring of the shared object's name. The first match counts.
 LIBRARIES: Final = {
     "kernel": "kernel",
@@ -97,13 +101,14 @@ async def _row(
     pids = server.pids()
     await run(work, seconds / 5)
     await require_idle(server)  # Exclude the deferred work of the warm-up.
+    idle = await measure_idle_cost(server)
     before_s = cpu_s(pids)
     done = await run(work, seconds)
     used_s = cpu_s(pids) - before_s
-    deferred_s = (await wait_for_deferred_work(server)).cpu_s
+    deferred_s = (await wait_for_deferred_work(server, idle=idle)).cpu_s
     totals = await _profile(work, pids, seconds, directory / f"{name}.perf")
     row = [
-        TITLES[name].removesuffix(", p50"),
+        TITLES[name].removesuffix(", p50").removesuffix(", burst"),
         f"{(used_s + done.client_cpu_s) / done.took_s:.1f}",
         *(f"{1000 * each / done.units:.2f}" for each in (done.client_cpu_s, used_s, deferred_s)),
         *(f"{100 * totals[each] / totals.total():.0f}" for each in COMPONENTS),

@@ -20,12 +20,14 @@ from bench import figures
 from bench.compare import message_source
 from bench.compare.daemon import change_owner, make_directory
 from bench.compare.deferred import require_idle
-from bench.compare.dovecot import MAIL_USER, DovecotServer, LmtpConnection
+from bench.compare.dovecot import MAIL_USER, DovecotServer
 from bench.compare.interface import PeerServer
+from bench.compare.mail_protocols import LmtpConnection
 from bench.compare.mailraft_server import MailraftServer
 from bench.compare.other_tree import OtherTree
 from bench.harness import cpu_s
-from bench.imap.client import PASSWORD, RawImapClient
+from bench.imap.client import RawImapClient
+from bench.logins import PASSWORD
 from bench.pairing import divide, format_ratio, order_for_round, parse_rounds
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient

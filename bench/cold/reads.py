@@ -13,7 +13,8 @@ from tests.support.seaweedfs import SeaweedFs
 from bench.cold import mail
 from bench.cold.disk import wait_for_index
 from bench.cold.mail import MailMix, StoredMessage
-from bench.imap.client import PASSWORD, RawImapClient
+from bench.imap.client import RawImapClient
+from bench.logins import PASSWORD
 from bench.pairing import order_for_round
 from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster

@@ -1,38 +1,37 @@
 """The Dovecot peer: one unreplicated node with mdbox, written by LMTP and read by IMAP.
 
-Connections stay open, and each reads its selected mailbox. Flag changes are not flushed. Dovecot
-parses a message on first access, and that cache is warm here. It has no full-text index.
+Dovecot does not flush flag changes, and has no full-text index here.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
-import random
-import re
 import shutil
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
+from collections.abc import Sequence
 from pathlib import Path
 
 from bench.compare import message_source
-from bench.compare.daemon import Daemon, change_owner, make_directory, wait_until_ready
-from bench.compare.interface import FAN_OUT, MAILBOXES, PAGE, Address, Fill, PeerServer, add_changes
-from bench.compare.words import choose_words
-from bench.harness import Workload
+from bench.compare.daemon import (
+    Daemon,
+    change_owner,
+    make_directory,
+    run_to_completion,
+    wait_until_ready,
+)
+from bench.compare.interface import (
+    LARGE,
+    MAILBOXES,
+    Address,
+    Fill,
+    PeerServer,
+    account_name,
+)
+from bench.compare.mail_protocols import ImapConnection, ProtocolClient
+from bench.harness import list_descendants
 from mailraft.cluster.local.ports import choose as choose_ports
 
-LARGE = "large"
 MAIL_USER = "mail"
-# Numbers of connections. They have not been tuned.
-SENDERS, READERS = 16, 8
-# Numbers of connections for the rows in which Dovecot gets one per mailraft task.
-MANY_SENDERS, MANY_READERS = 64, 32
-LINE_BYTES_MAX = 1024 * 1024
-IDLE_S_MAX = 60.0
-SUMMARY = "(UID FLAGS INTERNALDATE RFC822.SIZE ENVELOPE)"
 CONFIG = """\
 base_dir = {folder}/run
 state_dir = {folder}/state
@@ -84,6 +83,19 @@ service anvil {{
   chroot =
 }}
 """
+POP3_CONFIG = """\
+protocols = $protocols pop3
+service pop3-login {{
+  service_count = 0
+  chroot =
+  inet_listener pop3 {{
+    port = {pop3}
+  }}
+  inet_listener pop3s {{
+    port = 0
+  }}
+}}
+"""
 
 
 class DovecotServer(PeerServer):
@@ -92,21 +104,27 @@ class DovecotServer(PeerServer):
     name, title = "dovecot", "Dovecot, LMTP and IMAP, mdbox, 1 node"
     version_command: Sequence[str] = ("dovecot", "--version")
 
-    def __init__(self, more_config: str = "") -> None:
-        self._more_config = more_config
+    def __init__(self, more_config: str = "", *, pop3: bool = False) -> None:
+        self._more_config, self._has_pop3 = more_config, pop3
+        self._directory = Path()
         self._server: Daemon | None = None
-        self._lmtp = self._imap = 0
+        self._lmtp = self._imap = self._pop3 = 0
 
     def missing(self) -> str:
         if not (shutil.which("dovecot") and Path("/usr/lib/dovecot/lmtp").exists()):
             return "dovecot-imapd dovecot-lmtpd"
+        if self._has_pop3 and not Path("/usr/lib/dovecot/pop3").exists():
+            return "dovecot-pop3d"
         return "" if os.geteuid() == 0 else "root privileges, which Dovecot needs to switch users"
 
     async def start(self, directory: Path) -> None:
         change_owner(make_directory(directory / "mail"), MAIL_USER)
-        self._lmtp, self._imap = choose_ports(2)
+        self._directory = directory
+        self._lmtp, self._imap, self._pop3 = choose_ports(3)
         path = directory / "dovecot.conf"
         text = CONFIG.format(folder=directory, user=MAIL_USER, lmtp=self._lmtp, imap=self._imap)
+        if self._has_pop3:
+            text += POP3_CONFIG.format(pop3=self._pop3)
         path.write_text(text + self._more_config, "utf-8")
         self._server = Daemon(["dovecot", "-F", "-c", str(path)], directory / "dovecot.log")
         self._server.start()
@@ -122,213 +140,53 @@ class DovecotServer(PeerServer):
         if self._server is not None:
             await self._server.stop()
 
+    async def save_indexes(self, user: str) -> None:
+        """Save the index files of a user's mailboxes, which include Dovecot's persistent cache."""
+        await self._copy_indexes(f"mail/{user}/mailboxes", f"saved-{user}")
+
+    async def restore_indexes(self, user: str) -> None:
+        """Discard what Dovecot has cached since `save_indexes`. The mail must be unchanged."""
+        await self._copy_indexes(f"saved-{user}", f"mail/{user}/mailboxes")
+
+    async def _copy_indexes(self, source: str, target: str) -> None:
+        assert self._server is not None
+        await wait_until_ready([self._server], self._has_no_sessions)
+        shutil.rmtree(self._directory / target, ignore_errors=True)
+        await run_to_completion(["cp", "-aT", source, target], self._directory / "copy.log")
+
+    async def _has_no_sessions(self) -> bool:
+        """Return whether all session processes have exited, which write to the indexes last."""
+        pids = list_descendants(self.pids())
+        names = {Path(f"/proc/{pid}/comm").read_text("ascii").strip() for pid in pids}  # noqa: ASYNC240
+        return names.isdisjoint({"imap", "pop3"})
+
     @property
     def address(self) -> Address:
-        return {"lmtp": self._lmtp, "imap": self._imap}
+        return {
+            "lmtp": self._lmtp,
+            "imap": f"127.0.0.1:{self._imap}",
+            "pop3": f"127.0.0.1:{self._pop3}",
+        }
 
     def node_pids(self) -> Sequence[int]:
         return [] if self._server is None else [self._server.pid]
 
 
-class LmtpConnection:
-    """An LMTP client connection (RFC 2033) that pipelines commands."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
-        self.used_s = time.monotonic()
-
-    @classmethod
-    async def open(cls, port: int) -> LmtpConnection:
-        connection = cls(*await asyncio.open_connection("127.0.0.1", port))
-        await connection._expect(b"220")
-        connection._writer.write(b"LHLO compare.example.org\r\n")
-        await connection._expect(b"250")
-        return connection
-
-    async def send(self, raw: bytes, to: Sequence[str]) -> None:
-        """Deliver a message, and raise ValueError unless it is accepted for every recipient."""
-        self.used_s = time.monotonic()
-        lines = [b"MAIL FROM:<compare@example.org>"]
-        lines += [b"RCPT TO:<%s@example.org>" % each.encode() for each in to]
-        self._writer.write(b"\r\n".join([*lines, b"DATA", b""]))
-        for _ in lines:
-            await self._expect(b"250")
-        await self._expect(b"354")
-        stuffed = re.sub(rb"(?m)^\.", b"..", raw)
-        self._writer.write(stuffed + (b".\r\n" if raw.endswith(b"\r\n") else b"\r\n.\r\n"))
-        for _ in to:
-            await self._expect(b"250")
-
-    def close(self) -> None:
-        self._writer.close()
-
-    async def _expect(self, code: bytes) -> None:
-        line = await self._reader.readline()
-        while line[3:4] == b"-":
-            line = await self._reader.readline()
-        if not line.startswith(code):
-            raise ValueError(f"LMTP: {line!r}")
-
-
-class ImapConnection:
-    """An IMAP client connection (RFC 3501) with INBOX selected."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
-        self.used_s = time.monotonic()
-        self.uids: list[int] = []
-        self._flagged: set[int] = set()
-
-    @classmethod
-    async def open(cls, port: int, user: str) -> ImapConnection:
-        opened = await asyncio.open_connection("127.0.0.1", port, limit=LINE_BYTES_MAX)
-        connection = cls(*opened)
-        await connection._reader.readline()
-        await connection.run_command(f"LOGIN {user} x")
-        await connection.run_command("SELECT INBOX")
-        [line, *_], _ = await connection.run_command("UID SEARCH ALL")
-        connection.uids = [int(uid) for uid in line.split()[2:]]
-        return connection
-
-    async def run_command(self, command: str, *messages: bytes) -> tuple[list[bytes], list[bytes]]:
-        """Run a command and return its untagged lines and literals, or raise ValueError."""
-        self.used_s = time.monotonic()
-        arguments = b"".join(b" {%d+}\r\n%b" % (len(each), each) for each in messages)
-        self._writer.write(b"a %b%b\r\n" % (command.encode(), arguments))
-        lines: list[bytes] = []
-        literals: list[bytes] = []
-        while True:
-            line = await self._reader.readline()
-            while literal := re.search(rb"\{(\d+)\}\r\n$", line):
-                literals.append(await self._reader.readexactly(int(literal[1])))
-                line = line[: literal.start()] + await self._reader.readline()
-            if line.startswith(b"a OK"):
-                return lines, literals
-            if not line.startswith(b"*"):
-                raise ValueError(f"IMAP: {line!r}")
-            lines.append(line)
-
-    async def toggle_random_flag(self) -> None:
-        """Change the flags of a random message. Setting a flag that is set would cost less."""
-        uid = random.choice(self.uids)
-        self._flagged ^= {uid}
-        sign = "+" if uid in self._flagged else "-"
-        await self.run_command(f"UID STORE {uid} {sign}FLAGS.SILENT (\\Flagged)")
-
-    def close(self) -> None:
-        self._writer.close()
-
-
-def _is_usable(connection: LmtpConnection | ImapConnection | None) -> bool:
-    """Return whether a connection can be reused, and close it if it was idle for too long.
-
-    Dovecot disconnects idle clients after five minutes.
-    """
-    if connection is not None and time.monotonic() > connection.used_s + IDLE_S_MAX:
-        connection.close()
-        return False
-    return connection is not None
-
-
-class DovecotClient:
-    """The Dovecot benchmark client, which opens LMTP and IMAP connections on demand."""
-
-    errors: tuple[type[Exception], ...] = (ValueError, OSError)
-
-    def __init__(self) -> None:
-        self.workloads: Mapping[str, Workload] = {
-            "deliver128": Workload(SENDERS, self._deliver),
-            "single": Workload(1, self._deliver),
-            "deliver64": Workload(MANY_SENDERS, self._deliver),
-            "fetch": Workload(MANY_READERS, self._get),
-            "fanout": Workload(SENDERS, self._fan_out),
-            "get": Workload(READERS, self._get),
-            "page": Workload(READERS, self._page),
-            "page-changing": add_changes(Workload(READERS, self._page), self._flag_large),
-            "search": Workload(1, self._search),
-            "keywords": Workload(READERS, self._flag),
-        }
-        self._messages = message_source.MessageSource(message_source.load(), MAILBOXES)
-        self._address: Address = {}
-        # Connections are keyed by task number.
-        self._senders: dict[int, LmtpConnection] = {}
-        self._readers: dict[int, ImapConnection] = {}
-        self._large_readers: dict[int, ImapConnection] = {}
+class DovecotClient(ProtocolClient):
+    """The client of the mail protocols, which first stores the mail with APPEND."""
 
     async def open(self, address: Address, fill: Fill) -> None:
-        self._address = address
         if fill.corpus:
             # One APPEND per mailbox needs far fewer flushes than one delivery per message.
-            count = max(self._messages.count, MAILBOXES)
-            messages = [self._messages.next()[2] for _ in range(count)]
+            source = message_source.MessageSource(message_source.load(), MAILBOXES)
+            messages = [source.next()[2] for _ in range(max(source.count, MAILBOXES))]
             for mailbox in range(MAILBOXES):
-                writer = await ImapConnection.open(address["imap"], f"box-{mailbox:03d}")
+                writer = await ImapConnection.open(address["imap"], account_name(mailbox))
                 await writer.run_command("APPEND INBOX", *messages[mailbox::MAILBOXES])
                 writer.close()
         if fill.large_mailbox:
             writer = await ImapConnection.open(address["imap"], LARGE)
             for batch in message_source.batch_large_mailbox(fill.large_mailbox):
                 await writer.run_command("APPEND INBOX", *batch)
-            await writer.run_command(f"FETCH 1:* {SUMMARY}")  # This warms Dovecot's cache.
             writer.close()
-
-    async def close(self) -> None:
-        for sender in self._senders.values():
-            sender.close()
-        for reader in (*self._readers.values(), *self._large_readers.values()):
-            reader.close()
-
-    async def _sender(self, task: int) -> LmtpConnection:
-        if not _is_usable(self._senders.get(task)):
-            self._senders[task] = await LmtpConnection.open(self._address["lmtp"])
-        return self._senders[task]
-
-    async def _reader(
-        self, readers: dict[int, ImapConnection], task: int, user: str
-    ) -> ImapConnection:
-        if not _is_usable(readers.get(task)):
-            readers[task] = await ImapConnection.open(self._address["imap"], user)
-        return readers[task]
-
-    async def _deliver(self, task: int) -> int:
-        _, mailbox, raw = self._messages.next()
-        await (await self._sender(task)).send(raw, [f"box-{mailbox:03d}"])
-        return 1
-
-    async def _fan_out(self, task: int) -> int:
-        _, mailbox, raw = self._messages.next()
-        to = [f"box-{(mailbox + number) % MAILBOXES:03d}" for number in range(FAN_OUT)]
-        await (await self._sender(task)).send(raw, to)
-        return len(to)
-
-    async def _get(self, task: int) -> int:
-        reader = await self._reader(self._readers, task, f"box-{task:03d}")
-        _, [body] = await reader.run_command(
-            f"UID FETCH {random.choice(reader.uids)} (BODY.PEEK[])"
-        )
-        assert len(body) >= message_source.MIN_BYTES
-        return 1
-
-    async def _page(self, task: int) -> int:
-        reader = await self._reader(self._large_readers, task, LARGE)
-        first = random.randrange(1, len(reader.uids) - PAGE)
-        lines, _ = await reader.run_command(f"FETCH {first}:{first + PAGE - 1} {SUMMARY}")
-        assert len(lines) >= PAGE
-        return 1
-
-    @cached_property
-    def _words(self) -> Iterator[str]:
-        return itertools.cycle(choose_words(message_source.load()).rare)
-
-    async def _search(self, task: int) -> int:
-        reader = await self._reader(self._large_readers, task, LARGE)
-        await reader.run_command(f"UID SEARCH BODY {next(self._words)}")
-        return 1
-
-    async def _flag(self, task: int) -> int:
-        reader = await self._reader(self._readers, task, f"box-{task:03d}")
-        await reader.toggle_random_flag()
-        return 1
-
-    async def _flag_large(self, task: int) -> None:
-        await (await self._reader(self._large_readers, task, LARGE)).toggle_random_flag()
+        await super().open(address, fill)

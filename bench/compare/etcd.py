@@ -195,6 +195,8 @@ class EtcdClient:
             "bulk": Workload(TXNS, self._bulk),
             "single": Workload(1, self._deliver),
             "stub-deliver": Workload(128, self._deliver),
+            "deliver64": Workload(64, self._deliver),
+            "fetch": Workload(32, self._get),
             "get": Workload(32, self._get),
             "lease": Workload(32, self._get),
             "stub-get": Workload(32, self._get),

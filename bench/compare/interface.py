@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from bench.harness import Workload
 
 MAILBOXES = 64
+LARGE = "large"  # This account has the large mailbox.
 BATCH = 100
 # The number of messages in one page of a listing.
 PAGE = 50
@@ -32,10 +33,19 @@ NEED_CORPUS = (
     "batch-fetch32",
     "batch-fetch128",
     "keywords",
+    "imap-fetch",
+    "imap-store",
 )
 # A caller with plain stubs sends this many messages in each batched call.
 STUB_BATCH_SIZES = (32, 128)
-NEED_LARGE_MAILBOX = ("page", "page-changing", "search")
+NEED_LARGE_MAILBOX = (
+    "page",
+    "page-changing",
+    "search",
+    "imap-page",
+    "imap-page-changing",
+    "imap-search",
+)
 
 Address = Mapping[str, Any]  # It must be serializable as JSON.
 
@@ -58,6 +68,10 @@ class Fill:
             any(name in NEED_CORPUS for name in names),
             large_mailbox if any(name in NEED_LARGE_MAILBOX for name in names) else 0,
         )
+
+
+def account_name(mailbox: int) -> str:
+    return f"box-{mailbox:03d}"
 
 
 def add_changes(reading: Workload, change: Callable[[int], Awaitable[object]]) -> Workload:

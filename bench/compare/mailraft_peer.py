@@ -10,6 +10,7 @@ This module also runs under other releases of mailraft, so it may use only relea
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import random
 from collections.abc import Iterator
@@ -21,32 +22,30 @@ import grpc.aio
 from bench.compare import message_source
 from bench.compare.interface import (
     FAN_OUT,
+    LARGE,
     MAILBOXES,
     PAGE,
     STUB_BATCH_SIZES,
     Address,
     Fill,
+    account_name,
     add_changes,
 )
 from bench.compare.plain_stubs import RejectedError, StubCaller
 from bench.compare.words import choose_words
 from bench.harness import Workload, run_units
+from bench.logins import create_login
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
 from mailraft.v1 import search_pb2
 
 DEADLINE_S = 30.0
 BULK = 1_024
-LARGE = "large"
 FLAGGED = "$flagged"
 
 
 def build_body_filter(word: str) -> search_pb2.MessageFilter:
     match = search_pb2.TextMatch(field=search_pb2.TEXT_FIELD_BODY, value=word)
     return search_pb2.MessageFilter(text=match)
-
-
-def account_name(mailbox: int) -> str:
-    return f"box-{mailbox:03d}"
 
 
 class MailraftClient:
@@ -95,12 +94,12 @@ class MailraftClient:
             address["target"], certs=certs, insecure=certs is None, deadline_s=DEADLINE_S
         )
         self._stubs = StubCaller(address["target"])
-        for mailbox in range(MAILBOXES):
-            await self.client.create_account(account_name(mailbox))
+        accounts = map(account_name, range(MAILBOXES))
+        await asyncio.gather(*(create_login(self.client, each) for each in accounts))
         if fill.corpus:
             await run_units(self.workloads["deliver128"], self._messages.count, self.errors)
         if fill.large_mailbox:
-            await self.client.create_account(LARGE)
+            await create_login(self.client, LARGE)
             for batch in message_source.batch_large_mailbox(fill.large_mailbox):
                 self._large += [each.message_id for each in await self.client.append(LARGE, batch)]
             await self._collect_page_tokens(fill.large_mailbox)
@@ -207,3 +206,11 @@ class MailraftClient:
             await self.client.modify_keywords(account, [message], remove=[FLAGGED])
         else:
             await self.client.modify_keywords(account, [message], add=[FLAGGED])
+
+
+class NoIndexClient(MailraftClient):
+    """The client of the cluster without a search index, which is the baseline of one workload."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.workloads = {"deliver128": self.workloads["deliver128"]}

@@ -9,6 +9,7 @@ import asyncio
 import compileall
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -73,6 +74,8 @@ class MailraftServer(PeerServer):
             imap_port=0 if gateway else None,
             lmtp_port=0 if gateway else None,
         )
+        if gateway and hasattr(self._options, "pop3_port"):  # Releases before 0.5.0 lack POP3.
+            self._options = replace(self._options, pop3_port=0)
         self._settings = {**NO_SCRUB, **(settings or {})}
         self._cluster: LocalCluster | None = None
 
@@ -120,6 +123,7 @@ class MailraftServer(PeerServer):
             "target": cluster.router_address,
             "certs": str(cluster.certs_folder) if cluster.certs_folder else None,
             "imap": cluster.imap_address,
+            "pop3": getattr(cluster, "pop3_address", ""),
             "lmtp": int(cluster.lmtp_address.rpartition(":")[2] or 0),
             "metrics": [cluster.metrics_address(f"n{node}") for node in cluster.nodes],
         }

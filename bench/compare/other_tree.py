@@ -23,20 +23,24 @@ OTHER_TREE = "there"
 
 
 class OtherTree(PeerServer):
-    """Runs a cluster from another mailraft checkout in a child process."""
+    """Runs a cluster from another mailraft checkout in a child process.
+
+    `options` are the keyword arguments of MailraftServer.
+    """
 
     name = OTHER_TREE
 
-    def __init__(self, tree: Path, *, tls: bool = False, gateway: bool = False) -> None:
-        self._tree, self._options = tree.resolve(), {"tls": tls, "gateway": gateway}
+    def __init__(self, tree: Path, **options: Any) -> None:
+        self._tree, self._options = tree.resolve(), options
         self.python = str(self._tree / ".venv" / "bin" / "python")
         self.title = f"mailraft of {self._tree.name}"
         self._process: asyncio.subprocess.Process | None = None
         self._cluster: dict[str, Any] = {}
 
     def describe(self) -> str:
-        commit = read_output("git", "-C", str(self._tree), "describe", "--always", "--dirty")
-        details = [*commit, describe_core(self.python)]
+        details = [describe_core(self.python)]
+        if (self._tree / ".git").exists():  # Otherwise git would describe an enclosing checkout.
+            details += read_output("git", "-C", str(self._tree), "describe", "--always", "--dirty")
         if Path(self.python).resolve() != Path(sys.executable).resolve():
             details.append("with another Python interpreter")
         return f"{self.title} ({', '.join(details)})"

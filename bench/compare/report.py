@@ -9,13 +9,14 @@ from statistics import median
 from bench import figures
 from bench.compare.other_tree import OTHER_TREE
 from bench.compare.results import Results, TimedRun
-from bench.compare.rows import GROUPS, MAILRAFT, PEERS, ComparisonRow, Samples
+from bench.compare.rows import GROUPS, MAILRAFT, NO_INDEX, PEERS, ComparisonRow, Samples
 from bench.pairing import divide, format_ratio
 
 SECTIONS = {"rotation": "compare", "standalone": "compare-standalone"}
 NAMES = {
     "mailraft": "mailraft",
     OTHER_TREE: "the other tree",
+    NO_INDEX: "no index",
     "etcd": "etcd",
     "postgres": "PostgreSQL",
     "nats": "NATS",
@@ -30,14 +31,14 @@ OPAQUE = ("etcd", "postgres", "nats")
 
 def save(rows: Sequence[ComparisonRow], results: Results) -> None:
     """Write the results so far to build/compare.md."""
-    directory = figures.ROOT / "build"
-    directory.mkdir(exist_ok=True)
-    (directory / "compare.md").write_text(markdown(rows, results), "utf-8")
+    figures.save_report("compare", markdown(rows, results))
 
 
 def publish(group: str, results: Results) -> None:
     """Replace the section of docs/figures.md that holds a group of rows."""
     command = f"make bench NAME=compare ROWS={group}"
+    if group == "standalone":
+        command += f" MESSAGES={results.scale.stored_messages}"
     figures.write(SECTIONS[group], list(section(GROUPS[group], results, command)))
 
 
@@ -46,6 +47,7 @@ def section(rows: Sequence[ComparisonRow], results: Results, command: str) -> It
     samples = {
         name: {peer: each for peer, each in by_peer.items() if peer != OTHER_TREE}
         for name, by_peer in results.samples.items()
+        if any(row.name == name for row in rows)
     }
     peers = {peer: title for peer, title in results.peers.items() if peer != OTHER_TREE}
     yield from _head(replace(results, peers=peers), command)
@@ -111,7 +113,8 @@ def markdown(rows: Sequence[ComparisonRow], results: Results) -> str:
     parts += [
         *_list_problems(rows, results),
         figures_table(rows, results.samples, NAMES),
-        "CPU time covers all processes of a system. Disk bytes are measured at the device:\n",
+        "CPU time covers all processes of a system. Disk bytes are measured at the device.",
+        "Deferred work is measured only for the workloads that have disk bytes:\n",
         costs_table(results.slices),
     ]
     return "\n".join(parts)

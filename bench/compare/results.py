@@ -40,6 +40,10 @@ class TimedRun:
         return None if self.written_bytes is None else self.written_bytes / self.done.units
 
 
+# Timed runs by workload and peer, one per round.
+SliceTable = dict[str, dict[str, list[TimedRun]]]
+
+
 @dataclass(frozen=True, slots=True)
 class ComparisonScale:
     """The sizes, durations and repetition counts of a comparison run."""
@@ -47,13 +51,11 @@ class ComparisonScale:
     quick: bool = False
     # Many short rounds follow a noisy machine more closely than a few long ones.
     rounds: int = 6
-    slice_s: float = 2.0
+    slice_s: float = 1.0
     large_mailbox: int = 10_000
-    device_rounds: int = 2
     device_mails: int = 40_000
     calls: int = 400  # The number of deliveries that measure the router's latency.
     failovers: int = 20
-    stored_bytes: int = 1_000_000_000
     stored_messages: int = 1_000_000
     restarts: int = 3
 
@@ -61,13 +63,11 @@ class ComparisonScale:
 QUICK = ComparisonScale(
     quick=True,
     rounds=1,
-    slice_s=0.5,
+    slice_s=0.25,
     large_mailbox=500,
-    device_rounds=1,
     device_mails=6_000,
     calls=100,
     failovers=3,
-    stored_bytes=30_000_000,
     stored_messages=20_000,
     restarts=1,
 )
@@ -86,6 +86,6 @@ class Results:
     mail: str = ""  # The description of the messages.
     peers: dict[str, str] = field(default_factory=dict)
     samples: SampleTable = field(default_factory=dict)
-    slices: dict[str, dict[str, list[TimedRun]]] = field(default_factory=dict)
+    slices: SliceTable = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
     unfinished: set[str] = field(default_factory=set)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
 
 from bench.compare.interface import STUB_BATCH_SIZES
 from bench.compare.results import TimedRun
-from bench.compare.rotation import IDLE
+from bench.compare.rotation import IDLE, Phase
 from bench.harness import percentile
 from bench.pairing import divide
 
 MAILRAFT: Final = "mailraft"
+NO_INDEX: Final = "no-index"  # This is a second cluster of this tree, without the search index.
 PEERS: Final = ("etcd", "postgres", "nats", "dovecot")
 
 # Samples by row and peer, one per round. The samples of a round were taken consecutively.
@@ -25,8 +26,8 @@ class ComparisonRow:
     """One row of the comparison table.
 
     `baseline` is the peer with which mailraft is compared. `figure` extracts the value from a timed
-    run of the workload `work`. `digits` is the number of decimal places, and `share` is the
-    reported quantile.
+    run of the workload `work`, if it is known. `digits` is the number of decimal places, and
+    `share` is the reported quantile. `others` names the peers that the row shows.
     """
 
     name: str
@@ -34,7 +35,7 @@ class ComparisonRow:
     unit: str
     baseline: str = ""
     work: str = ""
-    figure: Callable[[TimedRun], float] | None = None
+    figure: Callable[[TimedRun], float | None] | None = None
     digits: int = 0
     share: float = 0.5
     others: tuple[str, ...] = PEERS
@@ -70,63 +71,108 @@ def completed_per_s(timed_run: TimedRun) -> float:
     return timed_run.completed_per_s
 
 
-def _rate(name: str, title: str, unit: str, baseline: str) -> ComparisonRow:
+def written_kb(timed_run: TimedRun) -> float | None:
+    written_bytes = timed_run.written_per_unit
+    return None if written_bytes is None else written_bytes / 1000
+
+
+def _rate(name: str, title: str, baseline: str, unit: str = "messages/s") -> ComparisonRow:
     """Return the row for the throughput of the workload of the same name."""
     return ComparisonRow(name, title, unit, baseline, name, per_s)
 
 
+def _latency(name: str, title: str, baseline: str, digits: int = 2) -> ComparisonRow:
+    return ComparisonRow(name, f"{title}, p50", "ms", baseline, name, p50_ms, digits)
+
+
+def _burst(row: ComparisonRow) -> ComparisonRow:
+    return replace(row, title=f"{row.title}, burst")
+
+
+def _completed(name: str, row: ComparisonRow) -> ComparisonRow:
+    title = f"{row.title}, including deferred work"
+    return replace(row, name=name, title=title, figure=completed_per_s)
+
+
 def _batch_rate(verb: str, size: int) -> ComparisonRow:
     title = f"{verb} with plain stubs, 4 batches of {size} (etcd: 128 single calls)"
-    return _rate(f"batch-{verb}{size}", title, "messages/s", "etcd")
+    return _rate(f"batch-{verb}{size}", title, "etcd")
 
 
-# The rows that are measured in one rotation of all systems, in this order. Reads come first, so
-# that every system holds the same messages, however many it could store in a slice.
-ROTATION_ROWS: Final = (
-    ComparisonRow(IDLE, "idle CPU of one storage server", "% of a core", "etcd", digits=2),
-    _rate("fetch", "fetch, default consistency, 32 tasks", "messages/s", "dovecot"),
-    _rate("get", "fetch, linearizable, 32 tasks", "messages/s", "etcd"),
-    _rate("lease", "fetch at LEASE (etcd: linearizable), 32 tasks", "messages/s", "etcd"),
-    _rate("stub-get", "fetch with plain stubs, linearizable, 32 tasks", "messages/s", "etcd"),
-    _rate("stub-fetch", "fetch with plain stubs, default options, 32 tasks", "messages/s", "etcd"),
-    *(_batch_rate("fetch", size) for size in STUB_BATCH_SIZES),
-    _rate("page", "list 50 from a large mailbox, 8 tasks", "pages/s", "dovecot"),
-    _rate("page-changing", "list 50 while the mailbox changes, 8 tasks", "pages/s", "dovecot"),
-    ComparisonRow(
-        "search",
-        "search the bodies of a large mailbox for a rare word, p50",
-        "ms",
-        "dovecot",
-        "search",
-        p50_ms,
-        digits=1,
+_DELIVER = _rate("deliver128", "deliver, 128 tasks", "etcd")
+_FAN_OUT = _rate("fanout", "deliver to 20 recipients", "", "deliveries/s")
+_BULK = _rate("bulk", "deliver, 1,024 in flight", "etcd")
+_LMTP = _rate("lmtp32", "LMTP, 32 connections", "dovecot")
+
+# The rows that are measured in one rotation of all systems, in this order.
+ROWS_BY_PHASE: Final = {
+    Phase.READS: (
+        ComparisonRow(IDLE, "idle CPU of one storage server", "% of a core", "etcd", digits=2),
+        _rate("fetch", "fetch, default consistency, 32 tasks", "etcd"),
+        _rate("get", "fetch, linearizable, 32 tasks", "etcd"),
+        _rate("lease", "fetch at LEASE (etcd: linearizable), 32 tasks", "etcd"),
+        _rate("stub-get", "fetch with plain stubs, linearizable, 32 tasks", "etcd"),
+        _rate("stub-fetch", "fetch with plain stubs, default options, 32 tasks", "etcd"),
+        *(_batch_rate("fetch", size) for size in STUB_BATCH_SIZES),
+        _rate("page", "list 50 from a large mailbox, 8 tasks", "postgres", "pages/s"),
+        _latency("search", "search the bodies of a large mailbox for a rare word", "", 1),
+        _rate("imap-fetch", "IMAP FETCH of one body, 32 connections", "dovecot"),
+        _rate("imap-page", "IMAP FETCH of 50 envelopes, 8 connections", "dovecot", "pages/s"),
+        _latency("imap-search", "IMAP SEARCH BODY for a rare word", "dovecot", 1),
     ),
-    _rate("keywords", "keyword change, 32 tasks", "changes/s", "postgres"),
-    ComparisonRow(
-        "single", "deliver, one in flight, p50", "ms", "etcd", "single", p50_ms, digits=2
+    Phase.CHANGES: (
+        _rate("page-changing", "list 50 while the mailbox changes, 8 tasks", "postgres", "pages/s"),
+        _rate("keywords", "keyword change, 32 tasks", "postgres", "changes/s"),
+        _rate(
+            "imap-page-changing",
+            "IMAP FETCH of 50 envelopes while the mailbox changes, 8 connections",
+            "dovecot",
+            "pages/s",
+        ),
+        _rate("imap-store", "IMAP STORE, 32 connections", "dovecot", "changes/s"),
     ),
-    ComparisonRow(
-        "single-cpu", "server CPU per single delivery", "ms", "etcd", "single", cpu_s_per_1000, 2
+    Phase.CHARGED: (
+        _latency("single", "deliver, one in flight", "etcd"),
+        ComparisonRow(
+            "single-cpu",
+            "server CPU per single delivery",
+            "ms",
+            "etcd",
+            "single",
+            cpu_s_per_1000,
+            2,
+        ),
+        ComparisonRow(
+            "single-disk", "disk writes per single delivery", "KB", "etcd", "single", written_kb
+        ),
+        _completed("completed128", _DELIVER),
+        replace(
+            _completed("index128", _DELIVER),
+            title="deliver, 128 tasks, including deferred work, with and without the index",
+            baseline=NO_INDEX,
+            others=(NO_INDEX,),
+        ),
+        _burst(_DELIVER),
+        _completed("completed-lmtp32", _LMTP),
+        _burst(_LMTP),
+        _completed("completed-fanout", _FAN_OUT),
+        _burst(_FAN_OUT),
+        _completed("completed-bulk", _BULK),
+        _burst(_BULK),
+        ComparisonRow(
+            "cpu", "server CPU per 1,000 bulk deliveries", "s", "etcd", "bulk", cpu_s_per_1000, 3
+        ),
     ),
-    _rate("deliver128", "deliver, 128 tasks", "messages/s", "etcd"),
-    ComparisonRow(
-        "completed128",
-        "deliver, 128 tasks, including deferred work",
-        "messages/s",
-        "etcd",
-        "deliver128",
-        completed_per_s,
+    Phase.BURSTS: (
+        _latency("lmtp1", "LMTP, one connection", "dovecot"),
+        _burst(_rate("lmtp-fanout", "LMTP to 20 recipients", "dovecot", "deliveries/s")),
+        _burst(_rate("deliver64", "deliver to one recipient, 64 in flight", "etcd")),
+        _burst(_rate("deliver128c", "deliver, 128 tasks, all clients batching", "")),
+        _burst(_rate("stub-deliver", "deliver with plain stubs, 128 tasks", "etcd")),
+        *(_burst(_batch_rate("deliver", size)) for size in STUB_BATCH_SIZES),
     ),
-    _rate("deliver128c", "deliver, 128 tasks, all clients batching", "messages/s", ""),
-    _rate("stub-deliver", "deliver with plain stubs, 128 tasks", "messages/s", "etcd"),
-    *(_batch_rate("deliver", size) for size in STUB_BATCH_SIZES),
-    _rate("deliver64", "deliver to one recipient, 64 in flight", "messages/s", "dovecot"),
-    _rate("fanout", "deliver to 20 recipients", "deliveries/s", "dovecot"),
-    _rate("bulk", "deliver, 1,024 in flight", "messages/s", "etcd"),
-    ComparisonRow(
-        "cpu", "server CPU per 1,000 bulk deliveries", "s", "etcd", "bulk", cpu_s_per_1000, 3
-    ),
-)
+}
+ROTATION_ROWS: Final = tuple(row for rows in ROWS_BY_PHASE.values() for row in rows)
 # The rows that have their own procedure and their own servers.
 STANDALONE_ROWS: Final = (
     ComparisonRow(
@@ -166,7 +212,7 @@ STANDALONE_ROWS: Final = (
         digits=2,
         share=0.95,
     ),
-    ComparisonRow("tls128", "deliver with TLS, 128 tasks", "messages/s", others=("plain",)),
+    ComparisonRow("tls128", "deliver with TLS, 128 tasks, burst", "messages/s", others=("plain",)),
     ComparisonRow(
         "tls1", "deliver with TLS, one in flight, p50", "ms", digits=2, others=("plain",)
     ),

@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,8 +29,8 @@ from bench.compare.nats_jetstream import NatsServer
 from bench.compare.other_tree import OTHER_TREE, OtherTree
 from bench.compare.postgres import PostgresServer
 from bench.compare.results import QUICK, ComparisonScale, Results, SampleTable
-from bench.compare.rotation import IDLE, Rotation, start_rotation
-from bench.compare.rows import GROUPS, PEERS, ROWS, ComparisonRow
+from bench.compare.rotation import IDLE, Phase, Rotation, start_rotation
+from bench.compare.rows import GROUPS, MAILRAFT, NO_INDEX, PEERS, ROWS, ROWS_BY_PHASE, ComparisonRow
 from bench.pairing import parse_rounds
 
 # No measurement starts later than this, which bounds the duration of a run.
@@ -53,13 +53,19 @@ class ComparisonRun:
         self.results = Results(scale, message_source.describe())
         self._start_s = time.monotonic()
 
-    async def measure_all(self) -> Results:
-        """Measure all rows. A failed measurement is recorded and does not stop the others."""
+    async def measure_all(self, published_groups: Collection[str]) -> Results:
+        """Measure all rows. A failed measurement is recorded and does not stop the others.
+
+        Each of `published_groups` is written to docs/figures.md as soon as it is complete.
+        """
         for server in self._create_servers():
             self.results.peers[server.name] = await asyncio.to_thread(server.describe)
             print(self.results.peers[server.name], flush=True)
-        await self._measure_rotation()
-        await self._measure_standalone()
+        groups = {"rotation": self._measure_rotation, "standalone": self._measure_standalone}
+        for group, measure in groups.items():
+            await measure()
+            if group in published_groups:
+                report.publish(group, self.results)
         return self.results
 
     async def _part(
@@ -76,27 +82,35 @@ class ComparisonRun:
         self._on_progress(self.results)
 
     async def _measure_rotation(self) -> None:
-        rows_by_workload: dict[str, list[ComparisonRow]] = {}
-        for row in self._rows:
-            if row in GROUPS["rotation"]:
-                rows_by_workload.setdefault(row.work or IDLE, []).append(row)
-        if not rows_by_workload:
+        workloads = {row.work or IDLE for row in self._rows if row in GROUPS["rotation"]}
+        if not workloads:
             return
-        servers, directory = self._create_servers(), make_directory(self._directory / "rotation")
-        async with start_rotation(servers, rows_by_workload, directory, self._scale) as rotation:
+        servers = list(self._create_servers())
+        if any(row.baseline == NO_INDEX for row in self._rows):
+            position = [server.name for server in servers].index(MAILRAFT) + 1
+            servers.insert(position, MailraftServer(NO_INDEX, settings=search_index.DISABLED))
+        directory = make_directory(self._directory / "rotation")
+        async with start_rotation(servers, workloads, directory, self._scale) as rotation:
             self.results.unfinished = rotation.unfinished
-            for workload, rows in rows_by_workload.items():
-                measure = partial(self._measure_workload, rotation, workload, rows)
+            for phase, rows in plan_rotation(self._rows):
+                measure = partial(self._measure_rows, rotation, phase, rows)
                 await self._part([row.name for row in rows], measure)
 
-    async def _measure_workload(
-        self, rotation: Rotation, workload: str, rows: Sequence[ComparisonRow]
+    async def _measure_rows(
+        self, rotation: Rotation, phase: Phase, rows: Sequence[ComparisonRow]
     ) -> SampleTable:
-        if workload == IDLE:
-            return {IDLE: await rotation.measure_idle()}
-        slices = self.results.slices[workload] = await rotation.measure(workload)
+        if rows[0].name == IDLE:
+            idle = await rotation.measure_idle()
+            return {IDLE: {peer: each for peer, each in idle.items() if peer != NO_INDEX}}
+        slices = await rotation.measure(list(dict.fromkeys(row.work for row in rows)), phase)
+        self.results.slices |= slices
         return {
-            row.name: {peer: list(map(row.figure, runs)) for peer, runs in slices.items()}
+            row.name: {
+                peer: samples
+                for peer, runs in slices[row.work].items()
+                if peer in {MAILRAFT, OTHER_TREE, *row.others}
+                and (samples := [each for each in map(row.figure, runs) if each is not None])
+            }
             for row in rows
             if row.figure is not None
         }
@@ -118,6 +132,17 @@ class ComparisonRun:
                 await self._part(names, partial(measure, directory, self._scale))
 
 
+def plan_rotation(rows: Collection[ComparisonRow]) -> Iterator[tuple[Phase, list[ComparisonRow]]]:
+    """Yield the sets of rows that are measured together, each with its phase."""
+    for phase, candidates in ROWS_BY_PHASE.items():
+        together: dict[str, list[ComparisonRow]] = {}
+        for row in candidates:
+            if row in rows:
+                together.setdefault("" if phase.shares_wait else row.work, []).append(row)
+        for each in together.values():
+            yield phase, each
+
+
 def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the options. `rows` becomes a list of rows, and `only` a set of peers."""
     parser = argparse.ArgumentParser(prog="bench compare", description=__doc__)
@@ -135,6 +160,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         "--rounds", type=parse_rounds, help="only an even number balances the order"
     )
     parser.add_argument("--slice", type=float, help="the seconds of one timed slice")
+    parser.add_argument("--messages", type=int, help="the messages of the node that is restarted")
     parser.add_argument(
         "--no-index", action="store_true", help="disable this tree's search index in the rotation"
     )
@@ -145,6 +171,8 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         parser.error(f"unknown row or peer: {', '.join(sorted(unknown))}")
     if parsed.slice is not None and not parsed.slice > 0:
         parser.error("--slice must be positive")
+    if parsed.messages is not None and parsed.messages <= 0:
+        parser.error("--messages must be positive")
     parsed.only = set(PEERS) if "all" in only or not (only or parsed.against) else only
     chosen |= {row.name for group in chosen & GROUPS.keys() for row in GROUPS[group]}
     parsed.rows = [row for row in ROWS if not chosen or row.name in chosen]
@@ -153,12 +181,15 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
 
 def create_servers(parsed: argparse.Namespace) -> list[PeerServer]:
     """Return the chosen servers in the order of measurement, with mailraft beside its baselines."""
-    ours = MailraftServer(settings=search_index.DISABLED if parsed.no_index else None)
+    gateway = any(row.baseline == DovecotServer.name for row in parsed.rows)
+    ours = MailraftServer(
+        gateway=gateway, settings=search_index.DISABLED if parsed.no_index else None
+    )
     if parsed.no_index:
         ours.title += ", without the search index"
     others = (EtcdServer(), DovecotServer(), PostgresServer(), NatsServer())
     return [
-        *([OtherTree(parsed.against)] if parsed.against else []),
+        *([OtherTree(parsed.against, gateway=gateway)] if parsed.against else []),
         ours,
         *(server for server in others if server.name in parsed.only),
     ]
@@ -182,7 +213,10 @@ def main(arguments: Sequence[str]) -> int:
             print(f"skipped {server.title}, which requires {missing} (make compare-deps)")
     scale = QUICK if parsed.quick else ComparisonScale()
     scale = replace(
-        scale, rounds=parsed.rounds or scale.rounds, slice_s=parsed.slice or scale.slice_s
+        scale,
+        rounds=parsed.rounds or scale.rounds,
+        slice_s=parsed.slice or scale.slice_s,
+        stored_messages=parsed.messages or scale.stored_messages,
     )
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -195,8 +229,6 @@ def main(arguments: Sequence[str]) -> int:
             scale,
             partial(report.save, parsed.rows),
         )
-        results = asyncio.run(run.measure_all())
+        results = asyncio.run(run.measure_all(list_complete_groups(parsed)))
     print(report.markdown(parsed.rows, results))
-    for group in list_complete_groups(parsed):
-        report.publish(group, results)
     return 1 if results.failed or results.unfinished else 0

@@ -13,11 +13,10 @@ from bench.compare import disk, message_source
 from bench.compare.daemon import make_directory
 from bench.compare.deferred import require_idle
 from bench.compare.etcd import EtcdServer
-from bench.compare.interface import MAILBOXES, PeerServer
-from bench.compare.mailraft_peer import account_name
+from bench.compare.interface import MAILBOXES, PeerServer, account_name
 from bench.compare.mailraft_server import MailraftServer
 from bench.compare.results import ComparisonScale, SampleTable
-from bench.compare.rotation import start_rotation
+from bench.compare.rotation import Phase, start_rotation
 from bench.compare.rows import MAILRAFT
 from bench.harness import Workload, percentile, run_units
 from bench.pairing import order_for_round
@@ -29,6 +28,7 @@ DEADLINE_S = 60.0
 REST_S = 2.0
 READY_POLL_S = 0.02
 # The store for the restart test is filled with corpus messages first, then with small messages.
+CORPUS_BYTES_PER_MESSAGE = 1_000
 APPENDERS = 12
 MESSAGES_PER_APPEND = 100
 FILL_S_MAX = 420.0
@@ -51,13 +51,14 @@ async def measure_disk_writes(
     for server in servers:
         async with start_rotation([server], ["bulk"], directory, scale) as rotation:
             if worker := rotation.workers.get(server.name):
-                for _ in range(scale.device_rounds):
-                    before = await _wait_for_idle_disk(server, directory)
-                    units = await worker.run_units("bulk", scale.device_mails)
-                    after = await _wait_for_idle_disk(server, directory)
-                    if before is not None and after is not None:
-                        per_byte = (after - before) / (units * message_source.mean_bytes())
-                        samples.setdefault(server.name, []).append(per_byte)
+                await server.checkpoint()
+                before = disk.written_bytes(directory)
+                units = await worker.run_units("bulk", scale.device_mails)
+                after = await _wait_for_idle_disk(server, directory)
+                if before is not None and after is not None:
+                    samples[server.name] = [
+                        (after - before) / (units * message_source.mean_bytes())
+                    ]
     return {"device": samples}
 
 
@@ -99,7 +100,7 @@ async def measure_tls(directory: Path, scale: ComparisonScale) -> SampleTable:
     columns = {"mailraft-tls": MAILRAFT, MAILRAFT: "plain"}
     servers = [MailraftServer("mailraft-tls", tls=True), MailraftServer()]
     async with start_rotation(servers, ["single", "deliver128"], directory, scale) as rotation:
-        single, many = await rotation.measure("single"), await rotation.measure("deliver128")
+        single, many = (await rotation.measure(["single", "deliver128"], Phase.BURSTS)).values()
     return {
         "tls1": {columns[peer]: [each.done.p50_ms for each in single[peer]] for peer in columns},
         "tls128": {columns[peer]: [each.done.per_s for each in many[peer]] for peer in columns},
@@ -122,9 +123,8 @@ async def measure_failovers(
         for _ in range(scale.failovers):
             took_s, _terms = await failover.measure_failover(cluster, client, account)
             samples[MAILRAFT].append(took_s)
-            if with_etcd:
+            if with_etcd:  # Its members recover while mailraft rests after its next failover.
                 samples.setdefault("etcd", []).append(await etcd.fail_over())
-                await asyncio.sleep(REST_S)
     return {"failover": samples}
 
 
@@ -139,7 +139,9 @@ async def measure_storage(directory: Path, scale: ComparisonScale) -> SampleTabl
         for mailbox in range(MAILBOXES):
             await client.create_account(account_name(mailbox))
         filling = _Filler(client)
-        mail_bytes, count = await filling.append_corpus(scale.stored_bytes)
+        mail_bytes, count = await filling.append_corpus(
+            scale.stored_messages * CORPUS_BYTES_PER_MESSAGE
+        )
         await require_idle(server, INDEXING_S_MAX)  # The search index is part of the size.
         # A restart flushes the memtables and the write-ahead log into SST files.
         node = cluster.nodes[0]

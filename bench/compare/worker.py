@@ -2,7 +2,7 @@
 
 It first lists its workloads. It then reads one JSON request per line and writes one response per
 line until standard input is closed. The requests are {"open": ADDRESS, "fill": FILL}, {"run": WORK,
-"seconds": S} and {"units": N, "of": WORK}.
+"seconds": S}, {"run": WORK, "units": N} and {"disconnect": true}.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import traceback
+from collections.abc import Sequence
 from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
@@ -24,19 +25,21 @@ import uvloop
 
 from bench.compare import message_source
 from bench.compare.interface import Address, Fill, PeerClient
+from bench.compare.mail_protocols import ProtocolClient
 from bench.figures import ROOT
 from bench.harness import WorkloadResult, run, run_units
 
-# The module and class of each peer's client. A worker imports only its own.
+# The modules and classes of each peer's clients. A worker imports only its own.
+_GRPC, _PROTOCOLS = ("mailraft_peer", "MailraftClient"), ("mail_protocols", "ProtocolClient")
 CLIENTS = {
-    "mailraft": ("mailraft_peer", "MailraftClient"),
-    "mailraft-tls": ("mailraft_peer", "MailraftClient"),
-    "no-index": ("mailraft_peer", "MailraftClient"),
-    "there": ("mailraft_peer", "MailraftClient"),
-    "etcd": ("etcd", "EtcdClient"),
-    "postgres": ("postgres", "PostgresClient"),
-    "nats": ("nats_jetstream", "NatsClient"),
-    "dovecot": ("dovecot", "DovecotClient"),
+    "mailraft": [_GRPC, _PROTOCOLS],
+    "mailraft-tls": [_GRPC],
+    "no-index": [("mailraft_peer", "NoIndexClient")],
+    "there": [_GRPC, _PROTOCOLS],
+    "etcd": [("etcd", "EtcdClient")],
+    "postgres": [("postgres", "PostgresClient")],
+    "nats": [("nats_jetstream", "NatsClient")],
+    "dovecot": [("dovecot", "DovecotClient")],
 }
 LINE_BYTES_MAX = 1024 * 1024
 STOP_DEADLINE_S = 10.0
@@ -73,7 +76,11 @@ class Worker:
 
     async def run_units(self, name: str, units: int) -> int:
         """Run a workload for at least `units` units, and return the number completed."""
-        return int((await self._request({"units": units, "of": name}))["units"])
+        return int((await self._request({"run": name, "units": units}))["units"])
+
+    async def disconnect(self) -> None:
+        """Close the IMAP and LMTP sessions, which would add to the cost of other workloads."""
+        await self._request({"disconnect": True})
 
     async def stop(self) -> None:
         if self._process is None or self._process.stdin is None:
@@ -104,37 +111,47 @@ class Worker:
         return response
 
 
-async def serve(client: PeerClient) -> None:
+async def serve(clients: Sequence[PeerClient]) -> None:
     """Serve the parent's requests until standard input is closed."""
     responses = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # Output from libraries must not be mistaken for a response.
-    print(json.dumps({"works": list(client.workloads)}), file=responses, flush=True)
+    works = [name for client in clients for name in client.workloads]
+    print(json.dumps({"works": works}), file=responses, flush=True)
     while line := await asyncio.to_thread(sys.stdin.readline):
         try:
-            response = await _handle_request(client, json.loads(line))
+            response = await _handle_request(clients, json.loads(line))
         except Exception as error:  # noqa: BLE001  # It is reported to the parent.
             traceback.print_exc()
             response = {"error": f"{type(error).__name__}: {error}"}
         print(json.dumps(response), file=responses, flush=True)
-    await client.close()
+    for client in clients:
+        await client.close()
 
 
-async def _handle_request(client: PeerClient, request: dict[str, Any]) -> dict[str, Any]:
+async def _handle_request(clients: Sequence[PeerClient], request: dict[str, Any]) -> dict[str, Any]:
     if "open" in request:
-        await client.open(request["open"], Fill(**request["fill"]))
+        for client in clients:
+            await client.open(request["open"], Fill(**request["fill"]))
         gc.freeze()  # Exclude the long-lived objects from garbage collection.
         return {}
-    if "run" in request:
-        chosen = client.workloads[request["run"]]
-        return asdict(await run(chosen, request["seconds"], client.errors))
-    chosen = client.workloads[request["of"]]
-    return {"units": await run_units(chosen, request["units"], client.errors)}
+    if "disconnect" in request:
+        for client in clients:
+            if isinstance(client, ProtocolClient):
+                await client.close()
+        return {}
+    [client] = (each for each in clients if request["run"] in each.workloads)
+    chosen = client.workloads[request["run"]]
+    if "units" in request:
+        return {"units": await run_units(chosen, request["units"], client.errors)}
+    return asdict(await run(chosen, request["seconds"], client.errors))
 
 
 def main() -> None:
-    module, name = CLIENTS[sys.argv[1]]
-    client: PeerClient = getattr(import_module(f"bench.compare.{module}"), name)()
-    uvloop.run(serve(client))
+    clients = [
+        getattr(import_module(f"bench.compare.{module}"), name)()
+        for module, name in CLIENTS[sys.argv[1]]
+    ]
+    uvloop.run(serve(clients))
 
 
 if __name__ == "__main__":

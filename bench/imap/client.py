@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import socket
 import ssl
+import threading
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
+from bench.logins import PASSWORD
 from mailraft.cluster.control.topology.addresses import split_address
 
-PASSWORD = "bench"  # noqa: S105  # The cluster is temporary.
 DEADLINE_S = 120.0
+_NOOP_INTERVAL_S = 0.02
 _TAG = b"bench7"
 
 
@@ -77,3 +82,23 @@ class RawImapClient:
 
     def close(self) -> None:
         self._socket.close()
+
+
+@contextmanager
+def repeat_noop(neighbour: RawImapClient) -> Iterator[list[float]]:
+    """Repeat NOOP during the block, and collect its milliseconds. A failed NOOP is raised."""
+    waits_ms: list[float] = []
+    finished = threading.Event()
+
+    def repeat() -> None:
+        waits_ms.append(neighbour.time_command_ms("NOOP"))
+        while not finished.wait(_NOOP_INTERVAL_S):
+            waits_ms.append(neighbour.time_command_ms("NOOP"))
+
+    with ThreadPoolExecutor(1) as pool:
+        repeating = pool.submit(repeat)
+        try:
+            yield waits_ms
+        finally:
+            finished.set()
+        repeating.result()

@@ -12,20 +12,18 @@ import itertools
 import ssl
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import NamedTuple
 
-import bcrypt
-
 from bench import figures
 from bench.imap import workloads
-from bench.imap.client import PASSWORD, RawImapClient
+from bench.imap.client import RawImapClient, repeat_noop
 from bench.imap.probe import ProbedGateway, Usage, probed_gateway
 from bench.imap.workloads import WorkloadSession, WorkloadStep
+from bench.logins import create_login
 from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
@@ -34,7 +32,6 @@ FACTOR = 10
 RATIO_MAX, CPU_ALLOWANCE_S, MEMORY_ALLOWANCE_MIB = 25, 0.1, 32
 # Commands should yield every 50 ms. A garbage collection may add to a time slice.
 STALL_MAX_S = 0.1
-_NOOP_INTERVAL_S = 0.02
 
 
 class Dimension(NamedTuple):
@@ -100,9 +97,7 @@ class GrowthCheck:
 
     async def _create_account(self) -> str:
         account = f"user{next(self._account_numbers)}"
-        await self._mail.create_account(account)
-        cheap_hash = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()
-        await self._mail.set_password(account, cheap_hash)
+        await create_login(self._mail, account)
         return account
 
     def _run(self, dimension: str, size: int, account: str, other: str) -> dict[str, Measurement]:
@@ -142,32 +137,13 @@ async def growth_check() -> AsyncIterator[GrowthCheck]:
 
 def _measure(step: WorkloadStep, gateway: ProbedGateway, neighbour: RawImapClient) -> Measurement:
     gateway.usage()
-    with _repeat_noop(neighbour) as waits_ms:
+    with repeat_noop(neighbour) as waits_ms:
         try:
             step.run()
         except (ValueError, OSError) as error:
             error.add_note(f"in the step {step.name}")
             raise
     return Measurement(gateway.usage(), max(waits_ms) / 1000)
-
-
-@contextmanager
-def _repeat_noop(neighbour: RawImapClient) -> Iterator[list[float]]:
-    waits_ms: list[float] = []
-    finished = threading.Event()
-
-    def repeat() -> None:
-        waits_ms.append(neighbour.time_command_ms("NOOP"))
-        while not finished.wait(_NOOP_INTERVAL_S):
-            waits_ms.append(neighbour.time_command_ms("NOOP"))
-
-    thread = threading.Thread(target=repeat)
-    thread.start()
-    try:
-        yield waits_ms
-    finally:
-        finished.set()
-        thread.join()
 
 
 def _format_table(comparisons: Sequence[Comparison]) -> list[str]:

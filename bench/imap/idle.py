@@ -15,7 +15,8 @@ import bcrypt
 from bench import figures
 from bench.harness import cpu_s, local_cluster, memory_mib
 from bench.imap import measure
-from bench.imap.client import PASSWORD, RawImapClient
+from bench.imap.client import RawImapClient
+from bench.logins import PASSWORD
 
 CONNECTIONS, CONCURRENCY, WOKEN = 5_000, 50, 50
 QUIET_S = 120.0  # This covers one keepalive response per connection.

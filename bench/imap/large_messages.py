@@ -12,12 +12,10 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import bcrypt
-
 from bench import figures
 from bench.harness import cpu_s, local_cluster
 from bench.imap import measure
-from bench.imap.client import PASSWORD
+from bench.logins import PASSWORD, create_login
 from mailraft.client import Consistency
 from mailraft.cluster.control.topology.addresses import split_address
 
@@ -44,16 +42,19 @@ def _send(address: str, parts: Sequence[bytes], success: bytes) -> None:
         raise ValueError(responses[-300:])
 
 
-async def _table(count: int) -> list[str]:
+def build_large_message() -> bytes:
+    """Return a message of 45 MB whose body is random data in base64."""
     attachment = base64.encodebytes(random.Random(0).randbytes(SIZE_BYTES * 57 // 78))
-    message = b"Subject: video\r\n\r\n" + attachment.replace(b"\n", b"\r\n")
-    password_hash = bcrypt.hashpw(PASSWORD.encode(), bcrypt.gensalt(4)).decode()
+    return b"Subject: video\r\n\r\n" + attachment.replace(b"\n", b"\r\n")
+
+
+async def _table(count: int) -> list[str]:
+    message = build_large_message()
     accounts = [f"user-{number}" for number in range(count)]
     async with local_cluster(gateway=True) as cluster, cluster.client(deadline_s=60) as mail:
         sessions = []
         for account in accounts:
-            await mail.create_account(account)
-            await mail.set_password(account, password_hash)
+            await create_login(mail, account)
             lmtp = f"LHLO bench\r\nMAIL FROM:<>\r\nRCPT TO:<{account}>\r\nDATA\r\n".encode()
             imap = f"a LOGIN {account} {PASSWORD}\r\nb APPEND INBOX {{{len(message)}+}}\r\n"
             sessions += [

@@ -11,7 +11,8 @@ from itertools import pairwise
 from bench import figures
 from bench.harness import local_cluster, restart_gateway
 from bench.imap import measure
-from bench.imap.client import PASSWORD, RawImapClient
+from bench.imap.client import RawImapClient
+from bench.logins import PASSWORD
 from mailraft.client import NewMessage
 from mailraft.passwords import hashes as passwords
 from mailraft.v1 import common_pb2

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from bench.imap.client import DEADLINE_S, PASSWORD, RawImapClient
+from bench.imap.client import DEADLINE_S, RawImapClient
+from bench.logins import PASSWORD
 from mailraft.cluster.control.topology.addresses import split_address
 
 _APPEND_BATCH = 250

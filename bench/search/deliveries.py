@@ -10,7 +10,7 @@ from bench import figures
 from bench.compare import search_index
 from bench.compare.mailraft_server import MailraftServer
 from bench.compare.results import ComparisonScale
-from bench.compare.rotation import Rotation, start_rotation
+from bench.compare.rotation import CHARGED_SLICE_FACTOR, Rotation, start_rotation
 from bench.harness import cpu_s
 from bench.pairing import divide, format_ratio, order_for_round
 
@@ -48,10 +48,12 @@ async def measure(directory: Path, scale: ComparisonScale) -> list[str]:
     """Measure a cluster with the index and a cluster without it alternately; return the table."""
     servers = [MailraftServer(), MailraftServer("no-index", settings=search_index.DISABLED)]
     samples: dict[str, list[tuple[float, ...]]] = {server.name: [] for server in servers}
+    slice_s = CHARGED_SLICE_FACTOR * scale.slice_s
     async with start_rotation(servers, [WORKLOAD], directory, scale) as rotation:
+        await rotation.calibrate()
         for number in range(scale.rounds):
             for peer in order_for_round(samples, number):
-                samples[peer].append(astuple(await _measure_slice(rotation, peer, scale.slice_s)))
+                samples[peer].append(astuple(await _measure_slice(rotation, peer, slice_s)))
     enabled, disabled = (zip(*each, strict=True) for each in samples.values())
     rows = (
         (title, f"{median(ours):,.0f}", f"{median(base):,.0f}", format_ratio(divide(ours, base)))

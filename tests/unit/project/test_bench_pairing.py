@@ -11,7 +11,7 @@ import pytest
 from bench.compare import deferred, message_source
 from bench.compare.interface import Address, PeerServer, add_changes
 from bench.harness import Workload
-from bench.imap.beside_dovecot import format_table
+from bench.imap.beside_dovecot import format_table, parse_arguments
 from bench.pairing import format_ratio, order_for_round
 from bench.search.short_mail import HITS, ShortMail
 
@@ -34,27 +34,31 @@ def test_ratio_has_its_range() -> None:
 class BusyServer(PeerServer):
     """A fake server that spends one window of a second in each of its phases, and is then idle.
 
-    It uses a quarter of a core in every phase, and one more core while it is computing.
+    It uses a quarter of a core in every phase, and more while it works.
     """
 
     name = title = "busy"
+    poll_cpu_s = 0.0  # This is the CPU time that passes while it reports its backlog.
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, phases: Sequence[str]) -> None:
         self.remaining = list(phases)
         self._phase, self._now_s, self._cpu_s, self._bytes = "", 0.0, 0.0, 0
         monkeypatch.setattr(deferred, "asyncio", SimpleNamespace(sleep=self._pass_window))
         monkeypatch.setattr(deferred, "time", SimpleNamespace(monotonic=lambda: self._now_s))
-        monkeypatch.setattr(deferred, "cpu_s", lambda _: self._cpu_s)
-        monkeypatch.setattr(deferred, "dirtied_bytes", lambda _: self._bytes)
+        monkeypatch.setattr(deferred, "sum_cpu_s", lambda _: self._cpu_s)
+        monkeypatch.setattr(deferred, "sum_dirtied_bytes", lambda _: self._bytes)
 
     async def _pass_window(self, _: float) -> None:
         self._phase = self.remaining.pop(0) if self.remaining else "idle"
         self._now_s += 1.0
-        self._cpu_s += 0.25 + (self._phase == "computing")
+        self._cpu_s += 0.25 + {"computing": 1, "parallel": 2, "throttled": 0.125}.get(
+            self._phase, 0
+        )
         self._bytes += 10**9 * (self._phase == "writing")
 
     async def has_backlog(self) -> bool:
-        return self._phase == "pending"
+        self._cpu_s += self.poll_cpu_s
+        return self._phase in {"pending", "throttled"}
 
     async def start(self, directory: Path) -> None: ...
 
@@ -68,11 +72,29 @@ class BusyServer(PeerServer):
 
 async def test_deferred_work_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
     """The wait lasts while a server has a backlog, writes or computes. Its cost includes neither
-    the delay before the work nor the CPU time that the server would have used anyway.
+    the delay before the work, nor a single write, nor the CPU time of an idle server.
     """
-    server = BusyServer(monkeypatch, ["pending", "writing", "computing", "computing"])
-    work = await deferred.wait_for_deferred_work(server, idle_cores=0.25)
+    server = BusyServer(monkeypatch, ["pending", "writing", "writing", "computing", "computing"])
+    work = await deferred.wait_for_deferred_work(server, idle=deferred.IdleCost(0.25))
     assert work == deferred.DeferredWork(took_s=3.0, cpu_s=2.0, finished=True)
+
+
+async def test_throttled_work_is_charged(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Throttled work counts with its CPU time, and work on several cores with its duration."""
+    server = BusyServer(monkeypatch, ["pending", *["throttled"] * 4, "parallel"])
+    work = await deferred.wait_for_deferred_work(server, idle=deferred.IdleCost(0.25))
+    assert work == deferred.DeferredWork(took_s=1.5, cpu_s=2.5)
+
+
+async def test_only_the_cost_of_polling_is_deducted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reporting the backlog is not deferred work, but any work that is done meanwhile is."""
+    server = BusyServer(monkeypatch, [])
+    server.poll_cpu_s = 0.125
+    idle = await deferred.measure_idle_cost(server)
+    assert idle == deferred.IdleCost(0.25, 0.125)
+    for server.poll_cpu_s, charged_s in ((0.125, 0.0), (0.25, 0.5)):
+        server.remaining = ["pending"] * 4
+        assert (await deferred.wait_for_deferred_work(server, idle=idle)).took_s == charged_s
 
 
 async def test_the_wait_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,14 +129,21 @@ def test_large_mailbox_is_the_same_for_every_system(monkeypatch: pytest.MonkeyPa
 
 
 def test_imap_table_omits_rows_without_the_baseline() -> None:
-    """An IMAP table has the rows in which its baseline took part, paired by round."""
+    """An IMAP table has the rows and rounds in which its baseline took part, paired by round."""
     timings = {
-        "SELECT": {"mailraft": [2.0, 6.0], "there": [4.0, 6.0]},
+        "SELECT": {"mailraft": [2.0, 6.0, 99.0], "there": [4.0, 6.0]},
         "SEARCH BODY": {"mailraft": [9.0, 9.0], "dovecot": [1.0, 1.0]},
     }
     assert format_table("warm", timings, "there", "old")[2:] == [
         "| SELECT | 4.0 | 5.0 | 0.75 (0.50 to 1.00) |"
     ]
+
+
+@pytest.mark.parametrize("options", ["--quick", "--messages 500", "--rows first-bodies,body"])
+def test_only_a_complete_imap_run_is_published(options: str) -> None:
+    """Fewer rows or messages leave the page unchanged, but another checkout does not."""
+    assert not parse_arguments(options.split()).is_complete
+    assert parse_arguments(["--against", "tree", "--rounds", "4"]).is_complete
 
 
 @pytest.mark.parametrize("size", [100, 1_000])

@@ -6,11 +6,24 @@ from pathlib import Path
 import pytest
 from bench.compare import message_source, report, run
 from bench.compare.deferred import DeferredWork
+from bench.compare.dovecot import DovecotClient
 from bench.compare.interface import Fill
+from bench.compare.mail_protocols import ProtocolClient
+from bench.compare.mailraft_peer import MailraftClient
 from bench.compare.mailraft_server import MailraftServer
 from bench.compare.other_tree import OTHER_TREE
 from bench.compare.results import ComparisonScale, Results, TimedRun
-from bench.compare.rows import GROUPS, MAILRAFT, PEERS, ROWS, ComparisonRow, cpu_s_per_1000
+from bench.compare.rotation import Phase
+from bench.compare.rows import (
+    GROUPS,
+    MAILRAFT,
+    PEERS,
+    ROWS,
+    ComparisonRow,
+    cpu_s_per_1000,
+    p50_ms,
+    per_s,
+)
 from bench.compare.words import choose_words
 from bench.harness import WorkloadResult
 
@@ -49,6 +62,23 @@ def test_every_row_is_measurable() -> None:
         assert bool(row.work) == (row.figure is not None), row.name
         assert not row.baseline or row.baseline in row.others, row.name
         assert {MAILRAFT, *row.others} <= report.NAMES.keys()
+
+
+def test_dovecot_is_compared_over_its_own_protocols(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Dovecot is the baseline of exactly those workloads that use LMTP or IMAP on both sides."""
+    monkeypatch.setattr(message_source, "load", lambda: [b"a"])
+    compared = {row.work for row in ROWS if row.baseline == "dovecot"}
+    assert compared == DovecotClient().workloads.keys() == ProtocolClient().workloads.keys()
+    assert compared.isdisjoint(MailraftClient().workloads)
+
+
+def test_deferred_work_is_measured_for_every_row_that_includes_it() -> None:
+    """A row that needs deferred work shares its wait with no other workload."""
+    planned = list(run.plan_rotation(ROWS))
+    assert [row for _, rows in planned for row in rows] == list(GROUPS["rotation"])
+    for phase, rows in planned:
+        if any(row.figure not in {None, per_s, p50_ms} for row in rows):
+            assert (phase, len({row.work for row in rows})) == (Phase.CHARGED, 1)
 
 
 def test_report_shows_ratios() -> None:
