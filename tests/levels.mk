@@ -8,7 +8,8 @@ COMMIT_SUITES := lint test slow-units smoke interop logins examples
 NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum backup cold-storage \
 	runbooks alerts doctor setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions \
 	sim disasters account-model readers sieve-faults imap-model imap-dovecot sieve-dovecot go-example \
-	read-your-writes query-model search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants
+	read-your-writes query-model search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants \
+	fetch-responses
 
 # These need containers, a large server, or the source code of another project.
 RELEASE_SUITES := hosts ceph object-lock imaptest sieve-suite sieve-distributions

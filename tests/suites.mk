@@ -117,6 +117,10 @@ doctor: $(VENV) ## compare `config check` with real starts, and run `doctor` on 
 upgrade: $(VENV) ## upgrade from the last release and roll back, under load
 	@$(PYTEST) tests/compat/upgrade -s
 
+.PHONY: fetch-responses
+fetch-responses: $(VENV) ## compare FETCH responses with those of the last release, byte for byte (CORPUS=a:b)
+	@MAILRAFT_FETCH_CORPUS="$$CORPUS" $(PYTEST) tests/compat/fetch -s -rs --tb=short
+
 .PHONY: interop
 interop: $(VENV) ## test the gateway behind Postfix and HAProxy, and compare it with Dovecot (needs root)
 	@$(PYTEST) tests/compat/postfix tests/compat/haproxy tests/compat/dovecot tests/compat/sieve
