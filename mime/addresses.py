@@ -26,6 +26,10 @@ _SIMPLE_ADDRESS = re.compile(
     r'<([^\s"<>,:;()@\\]++)@([^\s"<>,:;()@\\]++)>'
     r'|(?!=\?)([^\s"<>,:;()@\\]++)@([^\s"<>,:;()@\\]++))\s*+(?:,\s*+|$)'
 )
+# The fast path for undecoded fields matches one such address, if it has only ordinary characters.
+_PLAIN_ADDRESS = re.compile(
+    rb"""(?:"([\w .,'@()-]*+)" *+|([\w .'-]*+))<([\w.+=-]++)@([\w.-]++)>|([\w.+=-]++)@([\w.-]++)"""
+)
 # This matches one token for the fallback parser, at any position. An encoded word is one token
 # because it may contain a comma, and so is a domain literal because IPv6 addresses contain colons.
 _TOKEN = re.compile(
@@ -97,6 +101,12 @@ def parse_undecoded(
     Encoded words are not decoded. Only the first `max_bytes` are read, and an address that this
     limit cuts off is omitted, because its beginning could be somebody else's address.
     """
+    if len(value) <= max_bytes and (match := _PLAIN_ADDRESS.fullmatch(value)):
+        quoted, plain, local_part, domain, bare_local_part, bare_domain = match.groups(b"")
+        name = b" ".join((quoted or plain).split())
+        return [
+            UndecodedAddress(name, b"", local_part or bare_local_part, domain or bare_domain, False)
+        ]
     parser = _UndecodedParser(max_addresses)
     text = value[:max_bytes].decode("utf-8", "surrogateescape")
     yield from parser.run(text, is_truncated=len(value) > max_bytes)

@@ -9,13 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, repeat
 from typing import NamedTuple
 
 from mailraft.mime import charsets, html_text, transfer
 from mailraft.mime.encoded_words import decode_words
 from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
-from mailraft.mime.folding import fold_and_strip
+from mailraft.mime.folding import FOLDED_MAX_CHARS, fold_and_strip
 from mailraft.mime.parts import MimePart, parse_parts
 
 # Increase this whenever extract_searchable_text returns a different text for any message, including
@@ -71,12 +71,12 @@ def extract_searchable_text(raw: bytes, root: MimePart | None = None) -> Searcha
     A caller that has already parsed the first MESSAGE_MAX_BYTES passes the result as `root`.
     """
     parts = list(_walk_parts(raw[:MESSAGE_MAX_BYTES], root))
-    fields = [(name, fold_and_strip(value)) for name, value in _iter_fields(parts[0])]
+    fields = _fold_fields(parts[0])
     fields += [("", fold_and_strip(name)) for each in parts if (name := _find_file_name(each.part))]
     # TEXT includes the fields of MIME parts (RFC 9051 section 6.4.4). Without a name, they cannot
     # match a search for one field of the message.
-    part_fields = (value for each in parts[1:] for _, value in _iter_fields(each))
-    fields += [("", fold_and_strip(value)) for value in islice(part_fields, FIELDS_MAX)]
+    part_fields = (("", value) for each in parts[1:] for _, value in _fold_fields(each))
+    fields += islice(part_fields, FIELDS_MAX)
     return SearchableText(fields[:FIELDS_MAX], fold_and_strip("".join(_iter_body_text(parts))))
 
 
@@ -90,8 +90,7 @@ def extract_header_text(header: bytes, charset: str) -> SearchableText:
 
     `charset` is the result of `find_header_charset` for the whole message.
     """
-    fields = _iter_fields(_LocatedPart(header, parse_parts(header).root), charset)
-    return SearchableText([(name, fold_and_strip(value)) for name, value in fields], "")
+    return SearchableText(_fold_fields(_LocatedPart(header, parse_parts(header).root), charset), "")
 
 
 def find_header_charset(raw: bytes) -> str:
@@ -150,19 +149,31 @@ def _find_charset(part: MimePart) -> str:
     return own or next(filter(None, map(_find_charset, part.parts)), "")
 
 
-def _iter_fields(message: _LocatedPart, charset: str = "") -> Iterator[tuple[str, str]]:
+def _fold_fields(message: _LocatedPart, charset: str = "") -> list[tuple[str, str]]:
+    """Return the lower-case name and the decoded and folded value of each header field."""
+    text = _unfold_header(message, charset)
+    if text.isascii() and len(text) <= FOLDED_MAX_CHARS and "=?" not in text:
+        return [(name, " ".join(value.split())) for name, value in _split_fields(text.lower())]
+    return [(name, fold_and_strip(decode_words(value))) for name, value in _split_fields(text)]
+
+
+def _unfold_header(message: _LocatedPart, charset: str = "") -> str:
     header = message.read_header().removeprefix(BYTE_ORDER_MARK)
     try:
         text = header.decode()
     except UnicodeDecodeError:
         text = charsets.decode_with_guess(header, charset or _find_charset(message.part))
     text = text.replace("\r\n", "\n").replace("\r", "\n")
-    text = text.replace("\n ", " ").replace("\n\t", " ")
-    for line in text.split("\n", FIELDS_MAX)[:FIELDS_MAX]:
-        name, colon, value = line.partition(":")
-        name = name.rstrip().lower()
-        if colon and " " not in name:
-            yield name, decode_words(value) if "=?" in value else value
+    return text.replace("\n ", " ").replace("\n\t", " ")
+
+
+def _split_fields(header: str) -> list[tuple[str, str]]:
+    lines = map(str.partition, header.split("\n", FIELDS_MAX)[:FIELDS_MAX], repeat(":"))
+    return [
+        (name, value)
+        for before, colon, value in lines
+        if colon and " " not in (name := before.rstrip().lower())
+    ]
 
 
 def _find_file_name(part: MimePart) -> str:
@@ -175,7 +186,9 @@ def _extract_part_text(located: _LocatedPart) -> str:
     part, text = located.part, ""
     if located.attached:
         text = "".join(
-            f"{value}\n" for name, value in _iter_fields(located) if name in _DISPLAYED_FIELDS
+            f"{decode_words(value)}\n"
+            for name, value in _split_fields(_unfold_header(located))
+            if name in _DISPLAYED_FIELDS
         )
     if part.type != "text" and (part.type != "message" or _holds_message(part)):
         return text

@@ -9,12 +9,15 @@ CR.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import functools
+import re
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from mailraft.mime.chunked_bytes import ChunkedBytes
 from mailraft.mime.encoded_words import decode_words
 from mailraft.mime.fields import (
+    FIELDS_MAX,
     HEADER_MAX_BYTES,
     VALUE_MAX_CHARS,
     decode_value,
@@ -43,6 +46,8 @@ _FIELDS = (
 )
 # The end of a header is sought in windows of these sizes. A longer header is cut at the last one.
 _HEADER_WINDOWS_BYTES = (4 * 1024, 64 * 1024, HEADER_MAX_BYTES)
+_TRIMMED_MIN_BYTES = 256
+_FIELD_END = re.compile(rb"\n[^ \t]")
 _IDENTITY_ENCODINGS = ("7bit", "8bit", "binary")
 
 
@@ -104,6 +109,32 @@ def parse_parts(
     root = MimePart()
     parser.parse_message(root, 0, len(raw), "", 1)
     return MimeTree(root, parser.truncated)
+
+
+def _trim_to_mime_fields(block: bytes) -> bytes:
+    """Remove the lines before and after the MIME fields, which are most of a message's header."""
+    # All lines count towards the limit, and a NUL within a field name is ignored.
+    if not _TRIMMED_MIN_BYTES < len(block) < FIELDS_MAX or b"\0" in block:
+        return block
+    lowered = block.lower()
+    if (first := lowered.find(b"content-")) < 0:
+        return b""
+    end = _FIELD_END.search(block, lowered.rfind(b"content-"))
+    return block[block.rfind(b"\n", 0, first) + 1 : end.start() + 1 if end else None]
+
+
+def _parse_content_type(value: str, charset: str) -> tuple[str, str, Mapping[str, str], bytes]:
+    """Return the type, subtype, parameters and boundary of a Content-Type."""
+    kind, rest = split_value(value)
+    main, _, sub = kind.partition("/")
+    if not main or not sub or "/" in sub:
+        main, sub = "text", "plain"
+    boundary = find_boundary(rest) if main == "multipart" else b""
+    return main, sub, parse_parameters(rest, charset), boundary
+
+
+# Most text parts have one of a few values.
+_parse_text_type = functools.lru_cache(maxsize=256)(_parse_content_type)
 
 
 class _MimeParser:
@@ -207,7 +238,7 @@ class _MimeParser:
         starts.
         """
         block, empty_line_bytes = self._read_header_block(start, end)
-        header = parse_header_fields(block, _FIELDS)
+        header = parse_header_fields(_trim_to_mime_fields(block), _FIELDS)
         self.truncated |= not header.is_complete
         part.type, part.subtype = default
         part.encoding, self._boundary = "7bit", b""
@@ -237,16 +268,10 @@ class _MimeParser:
             value, self.truncated = value[:VALUE_MAX_CHARS], True
         match name:
             case "content-type":
-                kind, rest = split_value(value)
-                main, _, sub = kind.partition("/")
-                if main and sub and "/" not in sub:
-                    part.type, part.subtype = main, sub
-                else:
-                    part.type, part.subtype = "text", "plain"
-                part.parameters = parse_parameters(rest, self._charset)
-                self._charset = self._charset or part.parameters.get("charset", "")
-                if part.type == "multipart":
-                    self._boundary = find_boundary(rest)
+                parse = _parse_text_type if value.startswith(" text/") else _parse_content_type
+                part.type, part.subtype, parameters, self._boundary = parse(value, self._charset)
+                part.parameters = dict(parameters)
+                self._charset = self._charset or parameters.get("charset", "")
             case "content-disposition":
                 part.disposition, rest = split_value(value)
                 part.disposition_parameters = parse_parameters(rest, self._charset)

@@ -70,11 +70,7 @@ def _format_short_field(value: bytes) -> bytes:
 def _format_addresses(parsed: list[EnvelopeAddress]) -> bytes:
     if not parsed:
         return NIL
-    return (
-        b"("
-        + b"".join(format_list(format_nstring(part) for part in each) for each in parsed)
-        + b")"
-    )
+    return b"(%b)" % b"".join([format_list(map(format_nstring, each)) for each in parsed])
 
 
 def _parse_addresses(value: bytes) -> Steps[list[EnvelopeAddress]]:

@@ -25,7 +25,7 @@ from mailraft.node.search_index.checksums import add_checksum, strip_checksum
 # rewrites one chunk, and each candidate of a search decompresses one. Summaries do not count.
 CHUNK_BYTES = 64 * 1024
 CHUNK_MESSAGES = 256
-_COMPRESSION_LEVEL = 3
+_COMPRESSION_LEVEL = 1  # Level 3 takes half as long again, and saves only 2 % of the size.
 
 _RANGE = struct.Struct("=QQQ")  # The first number, the end of the range and the message count.
 # Neither a folded text nor a field name contains a line feed.

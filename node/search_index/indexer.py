@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 from heapq import merge
+from itertools import islice
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
@@ -28,7 +29,7 @@ UPDATE_BYTES_MAX = 1024 * 1024
 UNREADABLE_MAX = 1_000
 # New messages get a small chunk of their own until an account ends with this many such chunks.
 SMALL_CHUNKS_MAX = 16
-_BATCH_ROWS = 128
+_BATCH_ROWS, _BATCH_CHANGES = 128, 8
 
 # Returns the text of a message, or None if searches must keep reading the message.
 TextReader = Callable[[record_pb2.MessageRecord], StoredText | None]
@@ -141,11 +142,13 @@ class _AccountIndexer:
 
     def _read_changes(self) -> Iterator[None]:
         start = keys.change(self._prefix, self._indexed.modseq + 1)
-        for _, stored in self._view.scan(start, keys.prefix_end(start[:-8])):
+        rows = iter(self._view.scan(start, keys.prefix_end(start[:-8])))
+        while batch := list(islice(rows, _BATCH_CHANGES)):
             yield from self._note_expunged(
                 [
                     each.number
-                    for each in record_pb2.ChangeRecord.FromString(stored).changes
+                    for _, stored in batch
+                    for each in record_pb2.ChangeRecord.FromString(stored).changes[:]
                     if each.change == record_pb2.CHANGE_KIND_DESTROYED
                     and each.object == record_pb2.OBJECT_KIND_MESSAGE
                     and each.number < self._indexed.indexed_end

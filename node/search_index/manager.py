@@ -53,7 +53,8 @@ INDEX_DIRECTORY = "search-index"
 # Changes are collected for this long, so that they share a commit and a request to the leader.
 COLLECT_S = 5.0
 START_DELAY_S = 1.0  # After a start, a replica applies the rest of its log in this time.
-STEP_S = 0.004
+# A step ends after the first time if the node is busy, and after the second in any case.
+STEP_S, IDLE_STEP_S = 0.004, 0.1
 STEP_OVERHEAD_S = 0.0002  # The CPU time for passing a step to the writer thread and back.
 # While there is other work, deleted text stays in SQLite's write-ahead log for about this long.
 ERASE_INTERVAL_S = 60.0
@@ -474,7 +475,9 @@ class SearchIndex:
             while not finished:
                 if shard.file.deletions != deletions or replica is None or replica.stopped:
                     raise _InterruptedError
-                cpu_s = await asyncio.wrap_future(writer.submit(_run_step, work, finished))
+                cpu_s = await asyncio.wrap_future(
+                    writer.submit(_run_step, work, finished, self.pacer)
+                )
                 if not self._fills:
                     await self.pacer.pause(cpu_s + STEP_OVERHEAD_S)
         finally:
@@ -533,12 +536,14 @@ def _erase_deleted_text(db: IndexWriter) -> Generator[None, None, None]:
     yield
 
 
-def _run_step(work: Generator[None, None, _Result], finished: list[_Result]) -> float:
+def _run_step(
+    work: Generator[None, None, _Result], finished: list[_Result], pacer: IndexPacer
+) -> float:
     """Advance a generator for one step, add its result to `finished`, and return the CPU time."""
-    start_cpu_s, until_s = time.thread_time(), time.monotonic() + STEP_S
+    start_cpu_s, start_s = time.thread_time(), time.monotonic()
     try:
         next(work)
-        while time.monotonic() < until_s:
+        while time.monotonic() - start_s < (STEP_S if pacer.is_busy() else IDLE_STEP_S):
             next(work)
     except StopIteration as stop:
         finished.append(stop.value)

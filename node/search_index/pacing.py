@@ -32,6 +32,9 @@ class IndexPacer:
         """Record that the node is serving a request or applying an entry."""
         self._active_s = self._now()
 
+    def is_busy(self) -> bool:
+        return self._now() < self._active_s + BUSY_S
+
     def begin_backlog(self) -> None:
         """Record that there is work again after the index was complete."""
         self._backlog_since_s = self._now()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+import re
+
 import pytest
 
 from mailraft.mime import addresses, utf7
@@ -109,3 +112,21 @@ def test_encoded_words_round_trip() -> None:
 def test_lenient_utf7_keeps_invalid_sequences() -> None:
     """Valid sequences are decoded, while UTF-8 and a literal ampersand are left alone."""
     assert utf7.decode_leniently("Entw&APw-rfe Q&ABC-1 ä &-") == "Entwürfe Q&ABC-1 ä &"
+
+
+def test_the_fast_path_for_undecoded_addresses_agrees_with_the_parser(monkeypatch):
+    """A field gives the same address whichever of the two parses it."""
+    draw = random.Random(1)
+
+    def make_text():
+        return "".join(draw.choices("abcdefgh_.-+= ',@()\\\"?", k=draw.randrange(4)))
+
+    def parse_all():
+        return [run_steps(addresses.parse_undecoded(each, 10, 100)) for each in fields]
+
+    forms = ["{}@{}", "{}<{}@{}>", "{} {} <{}@{}>", '"{}{}" <{}@{}>'] * 2_000
+    fields = [each.format(*(make_text() for _ in range(4))).encode() for each in forms]
+    assert sum(bool(addresses._PLAIN_ADDRESS.fullmatch(each)) for each in fields) > 200
+    expected = parse_all()
+    monkeypatch.setattr(addresses, "_PLAIN_ADDRESS", re.compile(b"(?!)"))
+    assert parse_all() == expected
