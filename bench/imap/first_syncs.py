@@ -24,6 +24,7 @@ from mailraft.cluster.local.cluster import LocalCluster
 SYNCS = 32
 SMALL_MESSAGES, LARGE_MESSAGES = 200, 2  # Each mailbox has this many.
 MESSAGES = SMALL_MESSAGES + LARGE_MESSAGES
+UPLOADS = 4
 NOOP_MAX_MS = 100
 NEIGHBOUR = "neighbour"
 INDEXING_S_MAX = 600.0
@@ -32,19 +33,26 @@ _LITERAL = re.compile(rb"(BODY\[\] )?\{(\d+)\}\r\n$")
 
 async def _fill_mailboxes(cluster: LocalCluster, accounts: Sequence[str]) -> int:
     """Store the large messages in the middle of each INBOX, and return the size of one INBOX."""
-    source, large = message_source.MessageSource(message_source.load(), 1), build_large_message()
-    messages = [source.next()[2] for _ in range(SMALL_MESSAGES)]
-    for number in range(LARGE_MESSAGES):
-        messages.insert(SMALL_MESSAGES // 2, b"X-Number: %d\r\n%b" % (number, large))
+    batches = list(message_source.batch_large_mailbox(SMALL_MESSAGES))
+    large, slots = build_large_message(), asyncio.Semaphore(UPLOADS)
+
+    async def fill(account: str) -> None:
+        async with slots:
+            await create_login(mail, account)
+            await mail.append(account, batches[0])
+            [stored] = await mail.append(account, [large])
+            for _ in range(LARGE_MESSAGES - 1):  # A copy is stored much faster than an upload.
+                await mail.copy_messages(account, [stored.message_id], "INBOX", duplicate=True)
+            for batch in batches[1:]:
+                await mail.append(account, batch)
+
     async with cluster.client(deadline_s=DEADLINE_S) as mail:
-        await asyncio.gather(*(create_login(mail, each) for each in (NEIGHBOUR, *accounts)))
-        for raw in messages:  # The recipients of a shard share one body, which shortens the setup.
-            (await mail.deliver(raw, to=accounts)).raise_for_failures()
+        await asyncio.gather(create_login(mail, NEIGHBOUR), *map(fill, accounts))
     addresses = [cluster.metrics_address(f"n{node}") for node in cluster.nodes]
     async with asyncio.timeout(INDEXING_S_MAX):
         while await search_index.has_backlog(addresses):  # noqa: ASYNC110
             await asyncio.sleep(1.0)
-    return sum(map(len, messages))
+    return LARGE_MESSAGES * len(large) + sum(len(raw) for batch in batches for raw in batch)
 
 
 def _list_commands(account: str, *, is_pipelined: bool) -> Iterator[str]:
@@ -110,7 +118,11 @@ async def _table(count: int) -> list[str]:
     accounts = [f"user-{number}" for number in range(max(count, 2))]
     async with local_cluster(gateway=True) as cluster:
         cluster.children()[-1].kill()  # A gateway with a probe takes over its configuration.
+        start_s = time.monotonic()
         inbox_bytes = await _fill_mailboxes(cluster, accounts)
+        print(
+            f"the mail is stored and indexed after {time.monotonic() - start_s:.0f} s", flush=True
+        )
         return await asyncio.to_thread(_measure, cluster, accounts, inbox_bytes)
 
 
