@@ -35,6 +35,7 @@ OPTIONS = LocalOptions(nodes=1, shards=1, imap_port=0, cold_url=COLD_URL)
 NODE, ROUTER = 1, 0
 DEADLINE_S = 600.0
 APPEND_MESSAGES, APPEND_BYTES = 100, 2 * 1024 * 1024
+STORED_SHARE_MIN = 0.9  # The index has no summaries of the largest messages.
 DIFFERENCES_SHOWN = 5
 
 
@@ -119,7 +120,20 @@ class FetchedCluster(VersionedCluster):
             return indexed >= count and not await self.read_metric(search_index.BACKLOG)
 
         await wait_until(is_indexed, DEADLINE_S)
-        assert bool(await self.read_metric(search_index.SIZE)) == index
+        stored = await self._count_stored_summaries()
+        print(f"{stored:,} summaries are stored")
+        assert STORED_SHARE_MIN * count <= stored <= count
+
+    async def _count_stored_summaries(self) -> int:
+        count = 0
+        async with self.client(deadline_s=60) as mail:
+            for account in self._mailboxes:
+                ids = [each.id async for each in mail.iter_messages(account)]
+                while ids:
+                    page = await mail.get_messages(account, ids[:200], include_imap_summaries=True)
+                    count += sum(each.HasField("imap_summary") for each in page.messages)
+                    del ids[: len(page.messages)]
+        return count
 
     async def move_to_bucket(self) -> None:
         """Move all bodies, and wait until the node has dropped its copies, the newest one last."""
