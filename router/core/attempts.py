@@ -84,6 +84,7 @@ _INFORMATIVE = (
     errors.QuorumUnavailableError,
     errors.ReplicaLaggingError,
     errors.ColdStorageUnavailableError,
+    errors.BlobCorruptError,
 )
 # These are the labels in the retry metrics for errors that have no reason in the API.
 _TRANSPORT_ERROR_LABELS: Mapping[type[errors.MailraftError], str] = {
@@ -284,8 +285,8 @@ class AttemptHistory:
         if isinstance(error, errors.QuorumUnavailableError):
             # Another replica may already lead with a quorum. After one round, the error is final.
             return self._expects_leader or (self.rounds == 0 and has_untried())
-        if isinstance(error, errors.ColdStorageUnavailableError):
-            # Another node may reach the bucket, or have the key that this one lacks.
+        if isinstance(error, errors.ColdStorageUnavailableError | errors.BlobCorruptError):
+            # Another node may reach the bucket, or have the key or the copy that this one lacks.
             is_any = self.destination.target is ReplicaTarget.ANY
             return is_any and self.rounds == 0 and has_untried()
         if isinstance(error, errors.OverloadedError):

@@ -90,9 +90,12 @@ async def _fetch_sections(
     expected = selected.resolve_uids(command.numbers, any_number=True)
     page: Page | None = None
     if not similar and uids.count(expected) == 1:
-        # The read of the changes fails in the same way, and then closes the connection.
+        # The separate reads then close the connection, or find a replica with an intact body.
         with suppress(
-            errors.NotFoundError, errors.UidValidityMismatchError, errors.StateTooOldError
+            errors.NotFoundError,
+            errors.BlobCorruptError,
+            errors.UidValidityMismatchError,
+            errors.StateTooOldError,
         ):
             page = await sender.read_current(expected)
     await _send_updates(connection, command, page.highest_modseq if page else 0)
