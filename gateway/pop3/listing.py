@@ -1,7 +1,7 @@
 """Lists the messages of an INBOX with their sizes and UIDLs, and caches the listings.
 
-POP3 reports sizes with CRLF line endings, which the store determines by reading the message. With
-the cache, a gateway has each message read once instead of at every login.
+POP3 reports sizes with CRLF line endings. The store takes them from the IMAP summaries, or else
+reads the messages. With the cache, a gateway asks for each size once instead of at every login.
 """
 
 from __future__ import annotations
@@ -197,6 +197,7 @@ class _SizeReader:
     def __init__(self, client: AsyncClient, account: str, inbox: mailbox_pb2.Mailbox) -> None:
         self._client, self._account, self._inbox = client, account, inbox
         self.estimates: dict[int, int] = {}
+        self._has_summaries = True
 
     async def list_uids(self) -> Iterable[tuple[int, int]]:
         """Return the UID ranges of the INBOX, without the messages that have just arrived."""
@@ -208,13 +209,32 @@ class _SizeReader:
 
     async def read_sizes(self, uids: Sequence[int]) -> dict[int, int]:
         """Return the sizes of messages by UID, omitting those that are expunged or corrupt."""
+        sizes: dict[int, int] = {}
+        if self._has_summaries:
+            uid_set = _to_uid_set(self._inbox.id, self._inbox.uid_validity, uids)
+            page = await self._client.get_messages(
+                self._account, uid_set, include_imap_summaries=True
+            )
+            for message in page.messages:
+                if size_bytes := message.imap_summary.size_bytes:
+                    sizes[self._get_uid(message)] = size_bytes
+            self._has_summaries = bool(sizes)  # A node without a search index has none.
+        if others := [each for each in uids if each not in sizes]:
+            sizes |= await self._measure_messages(others)
+        return sizes
+
+    def _get_uid(self, message: message_pb2.Message) -> int:
+        [uid] = [each.uid for each in message.memberships[:] if each.mailbox_id == self._inbox.id]
+        return uid
+
+    async def _measure_messages(self, uids: Sequence[int]) -> dict[int, int]:
         try:
             messages = await self._read_records(uids, MessageView.HEADER)
         except errors.DataLossError:
             messages = await self._read_records(uids, MessageView.BASIC)
         sizes: dict[int, int] = {}
         for message in messages:
-            [uid] = (each.uid for each in message.memberships if each.mailbox_id == self._inbox.id)
+            uid = self._get_uid(message)
             try:
                 sizes[uid] = message.crlf_size_bytes or await self._read_size(message)
             except errors.DataLossError:

@@ -241,6 +241,7 @@ async def test_a_corrupt_message_does_not_block_the_others(pop3_port, store, mon
     get_messages, fetch_body = AsyncClient.get_messages, AsyncClient.fetch_body
 
     async def fail_for_headers(self, *args, **options):
+        options["include_imap_summaries"] = False  # A corrupt message cannot be indexed.
         if options.get("view") == MessageView.HEADER:
             raise errors.BlobCorruptError
         return await get_messages(self, *args, **options)
