@@ -14,12 +14,14 @@ from mailraft.client import AsyncClient, Consistency, Page, errors
 from mailraft.common.pacing import Pacer
 from mailraft.gateway.imap.commands.fetch_pipeline import FetchPipeline
 from mailraft.gateway.imap.grammar.fetch import FetchItem
+from mailraft.gateway.imap.grammar.output import format_literal
 from mailraft.gateway.imap.message import values
 from mailraft.gateway.imap.message.decoded import CheckpointCache
 from mailraft.gateway.imap.message.sections import (
     HELD_MAX_BYTES,
     ContentItems,
     FetchValue,
+    StreamedLiteral,
     start_first_literal,
 )
 from mailraft.gateway.mailboxes import flags, read_ahead, uids
@@ -30,6 +32,7 @@ from mailraft.gateway.mailboxes.content import (
     load_headers,
 )
 from mailraft.gateway.mailboxes.imap_errors import NoError
+from mailraft.mime.line_ends import convert_to_crlf
 from mailraft.v1 import change_pb2, common_pb2, message_pb2, message_service_pb2
 
 if TYPE_CHECKING:
@@ -65,6 +68,7 @@ class SectionSender:
         sections = [each.section for each in others if each.section is not None]
         headers = [not each.path and each.text.startswith("HEADER") for each in sections]
         self._needs_bodies = not all(headers)
+        self._is_plain_download = [each.label for each in others] in (["BODY[]"], ["RFC822"])
         self._needs_structure = any(
             each.section.path or each.name != "BODY[]" if each.section else "BODY" in each.name
             for each in others
@@ -119,7 +123,7 @@ class SectionSender:
                     if isinstance(outcome, Exception):
                         raise outcome
                     self._selected.record_exposed_modseq(membership.modseq)
-                    await self._send_message(messages[index], outcome)
+                    await self._send_message(messages[index], membership, outcome)
                     count += 1
                     if pipeline:
                         pipeline.end_message()
@@ -190,6 +194,8 @@ class SectionSender:
         connection, message = self._connection, page.messages[index]
         await pacer.checkpoint()
         stored = page.decode_body(index)
+        if stored is not None and self._is_plain_download:
+            return [format_literal(convert_to_crlf(stored))]
         content = MessageContent(connection.mail, connection.account, message, pacer, stored)
         try:
             return await self._content_items.prepare(content)
@@ -197,30 +203,39 @@ class SectionSender:
             return error
 
     async def _send_message(
-        self, message: message_pb2.Message, content_values: list[FetchValue]
+        self,
+        message: message_pb2.Message,
+        membership: message_pb2.Membership,
+        content_values: list[FetchValue],
     ) -> None:
-        await start_first_literal(content_values)
+        if StreamedLiteral in map(type, content_values):
+            await start_first_literal(content_values)
         if not self._set_seen or flags.SEEN in message.keywords:
-            await self._write_response_items(message, self._record_names, content_values)
+            await self._write_response_items(
+                message, membership, self._record_names, content_values
+            )
             self._out.write_raw(b")\r\n")
         elif "CONDSTORE" in self._connection.enabled:
             await self._send_with_modseq(message, content_values)
         else:
             names = list(dict.fromkeys([*self._record_names, "FLAGS"]))
-            await self._write_response_items(_copy_with_seen_flag(message), names, content_values)
+            await self._write_response_items(
+                _copy_with_seen_flag(message), membership, names, content_values
+            )
             self._out.write_raw(b")\r\n")
             self._announced.append(message)
 
     async def _send_with_modseq(
         self, message: message_pb2.Message, content_values: Sequence[FetchValue]
     ) -> None:
-        uid = self._selected.get_membership(message).uid
+        membership = self._selected.get_membership(message)
+        uid = membership.uid
         # Formatting flags may send a FLAGS response, which must precede this FETCH response.
-        old_flags = self._format_record_items(message, ["FLAGS", "MODSEQ"])
-        new_flags = self._format_record_items(_copy_with_seen_flag(message), ["FLAGS"])
+        old_flags = self._format_record_items(message, membership, ["FLAGS", "MODSEQ"])
+        new_flags = self._format_record_items(_copy_with_seen_flag(message), membership, ["FLAGS"])
         names = dict.fromkeys(["UID", *self._record_names])
         leading = [name for name in names if name not in ("FLAGS", "MODSEQ")]
-        await self._write_response_items(message, leading, content_values)
+        await self._write_response_items(message, membership, leading, content_values)
         try:
             change = (await self._store_seen([uid])).get(uid)
         except errors.MailraftError:
@@ -273,27 +288,28 @@ class SectionSender:
         same_keywords = set(change.keywords) == {*before.keywords, flags.SEEN}
         return same_keywords and change.deleted == self._selected.get_membership(before).deleted
 
-    def _format_record_items(self, message: message_pb2.Message, names: Sequence[str]) -> bytes:
+    def _format_record_items(
+        self, message: message_pb2.Message, membership: message_pb2.Membership, names: Sequence[str]
+    ) -> bytes:
         """Format the named FETCH items, whose values come from the metadata of the message."""
-        membership = self._selected.get_membership(message)
-        formatted = {name: values.RECORD_FORMATTERS[name](message, membership) for name in names}
-        if "FLAGS" in formatted:
-            [formatted["FLAGS"]] = self._connection.format_flag_lists(
-                [membership.uid], [formatted["FLAGS"]]
-            )
-        return b" ".join([b"%b %b" % (name.encode(), value) for name, value in formatted.items()])
+        formatted = []
+        for name in names:
+            value = values.RECORD_FORMATTERS[name](message, membership)
+            if name == "FLAGS":
+                [value] = self._connection.format_flag_lists([membership.uid], [value])
+            formatted.append(b"%b %b" % (name.encode(), value))
+        return b" ".join(formatted)
 
     async def _write_response_items(
         self,
         message: message_pb2.Message,
+        membership: message_pb2.Membership,
         names: Sequence[str],
         content_values: Sequence[FetchValue],
     ) -> None:
         """Write the FETCH response for a message, except for its closing parenthesis."""
-        out, record_items = self._out, self._format_record_items(message, names)
-        number = self._selected.uid_map.to_sequence_number(
-            self._selected.get_membership(message).uid
-        )
+        out, record_items = self._out, self._format_record_items(message, membership, names)
+        number = self._selected.uid_map.to_sequence_number(membership.uid)
         out.write_raw(b"* %d FETCH (%b" % (number, record_items))
         space = b" " if record_items else b""
         for item, value in zip(self._content_items.items, content_values, strict=True):

@@ -126,21 +126,35 @@ async def _get_messages(
         rows = list(rows)  # The view is valid only until the first await.
         if (count := await summaries.add_to(rows)) < len(rows):
             rows, next_position = rows[:count], rows[count][0]
-    budget = ResponseBudget()
-    for index, message in rows:
-        if message is None:
-            response.not_found_ids.append(ids[index])
-            continue
-        if not budget.take(message.ByteSize()):
-            next_position = index
-            break
-        response.messages.append(message)
-    del response.bodies[len(response.messages) :]
-    if next_position:
+    if next_position := _add_messages(rows, request, response) or next_position:
         response.next_page_token = tokens.encode_page_token(
             ("BatchGetMessages", *token_scope), _UID.pack(next_position)
         )
     return response
+
+
+def _add_messages(
+    rows: Iterable[IndexedMessage],
+    request: pb.BatchGetMessagesRequest,
+    response: pb.BatchGetMessagesResponse,
+) -> int:
+    """Add as many messages as fit, and return the index or UID of the next one, or else 0."""
+    budget, messages, cut = ResponseBudget(), list[message_pb2.Message](), 0
+    if request.body_page_bytes:
+        budget.take(limits.BODY_PAGE_MAX_BYTES)
+    # The size of a page with bodies already includes everything except the summaries.
+    is_measured = request.body_page_bytes and not request.include_imap_summaries
+    for index, message in rows:
+        if message is None:
+            response.not_found_ids.append(request.messages.ids.ids[index])
+        elif is_measured or budget.take(message.ByteSize()) or not messages:
+            messages.append(message)
+        else:
+            cut = index
+            break
+    response.messages.extend(messages)
+    del response.bodies[len(messages) :]
+    return cut
 
 
 def _parse_selector(request: pb.BatchGetMessagesRequest) -> list[tuple[int, int]]:
