@@ -62,10 +62,11 @@ async def log_in_with_password(
 
 
 def hide_list_flags(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the nodes that start from now on lack the RPC ListFlags, as those of 0.4.0 do."""
+    """Make the nodes that start from now on lack ListFlags and ListDerived, as in 0.4.0."""
 
     def create_without(service: BoundService, node: NodeBackend) -> object:
-        handlers = {name: each for name, each in service.handlers.items() if name != "ListFlags"}
+        hidden = ("ListFlags", "ListDerived")
+        handlers = {name: each for name, each in service.handlers.items() if name not in hidden}
         return create_grpc_handler(service._replace(handlers=handlers), node)
 
     # The package exports a function with the name of this module.

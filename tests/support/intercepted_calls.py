@@ -39,6 +39,18 @@ def intercept_calls(before, after=None):
 
 
 @contextmanager
+def record_calls():
+    """Yield a list that receives the method name of each request about an account."""
+    names = []
+
+    async def record(request):
+        names.append(type(request).__name__.removesuffix("Request"))
+
+    with intercept_calls(record):
+        yield names
+
+
+@contextmanager
 def kill_at_call(number, *, after=False, meanwhile=None):
     """Raise Killed before or after the call with this number, and before every later call."""
     count = 0

@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from imap_gateway import hide_list_flags, run_single_node
-from mailraft.client import AsyncClient, Consistency, NewMessage, errors
+from mailraft.client import AsyncClient, Consistency, MessageView, NewMessage, errors
 from mailraft.node.mailstore.queries import flags
+from mailraft.node.services import base
+from mailraft.node.services.reading import flag_cache
 from mailraft.node.services.time_slicing import CallTimeSlice
 from mailraft.v1.common_pb2 import UidSet
 from mailraft.v1.mailbox_pb2 import Mailbox
@@ -160,3 +162,71 @@ async def test_large_flag_sets_fit_in_a_response(mail: AsyncClient) -> None:
         await mail.append("alice", new)
     pages = await read_pages(mail, await mail.get_mailbox("alice", "INBOX"), [ALL])
     assert [row[0] for page in pages for row in page] == list(range(1, 141))
+
+
+@pytest.mark.slow
+async def test_cached_flags_follow_every_change(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that has cached all or the first flags of a mailbox returns the current ones."""
+    rng, keywords = random.Random(5), ["$seen", "$flagged", "work"]
+    monkeypatch.setattr(flag_cache, "MESSAGES_MIN", 1)
+    monkeypatch.setattr(flag_cache, "CHANGES_MAX", 6)
+    monkeypatch.setattr(limits, "FLAGS_PAGE_SIZE_MAX", 11)
+    await mail.append("alice", [MAIL] * 30)
+    mailboxes = [await mail.get_mailbox("alice", "INBOX"), await mail.create_mailbox("alice", "b")]
+    for _ in range(120):
+        source, target = rng.sample(mailboxes, 2)
+        first = rng.randint(1, 50)
+        some = select(source, first, first + rng.randrange(4))
+        match rng.randrange(6):
+            case 0:
+                await mail.append("alice", [MAIL] * 2)
+            case 1:
+                await mail.copy_messages("alice", some, target.id)
+            case 2:
+                await mail.move_messages("alice", some, target.id)
+            case 3:
+                await mail.expunge_messages("alice", some)
+            case _:
+                replace, deleted = rng.sample(keywords, rng.randrange(3)), rng.random() < 0.4
+                await mail.modify_keywords("alice", some, replace=replace, deleted=deleted)
+        mailbox, (low, high) = rng.choice(mailboxes), rng.choice([ALL, (1, first), (first, 99)])
+        rows = [row for page in await read_pages(mail, mailbox, [(low, high)]) for row in page]
+        assert rows == [row for row in await list_rows(mail, mailbox) if low <= row[0] <= high]
+
+
+async def test_cached_flags_belong_to_one_incarnation(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second listing reads no record, unless the account was recreated with equal numbers."""
+    monkeypatch.setattr(flag_cache, "MESSAGES_MIN", 1)
+    for keyword in ("old", "new"):
+        await mail.update_mailbox("alice", "INBOX", uid_validity=7)
+        await mail.append("alice", [NewMessage(MAIL, [keyword])])
+        inbox = await mail.get_mailbox("alice", "INBOX")
+        assert await read_pages(mail, inbox, [ALL]) == [await list_rows(mail, inbox)]
+        with monkeypatch.context() as patch:
+            patch.delattr(flags.FlagListing, "read_step")
+            assert await read_pages(mail, inbox, [ALL]) == [await list_rows(mail, inbox)]
+        await mail.delete_account("alice", force=True)
+        await mail.create_account("alice")
+
+
+@pytest.mark.parametrize("mail", ["new", "old"], indirect=True)
+async def test_list_derived_equals_the_full_view(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pages of list_derived have the metadata of each message once, wherever they end."""
+    await mail.append("alice", [b"Subject: %d\r\n\r\ntext\r\n" % each for each in range(9)])
+    inbox = await mail.get_mailbox("alice", "INBOX")
+    await mail.expunge_messages("alice", select(inbox, 3, 4))
+    full = await mail.get_messages("alice", select(inbox, *ALL), view=MessageView.FULL)
+    monkeypatch.setattr(base, "REPLY_MAX_BYTES", 60)
+    rows, start = [], 1
+    while start:
+        page = await mail.list_derived("alice", select(inbox, start, 99))
+        assert len(page.uids) < 7
+        rows += zip(page.uids, page.derived, strict=True)
+        start = page.next_uid
+    assert rows == [(each.memberships[0].uid, each.derived) for each in full.messages]

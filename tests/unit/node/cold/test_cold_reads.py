@@ -22,7 +22,7 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.node.search_index import cold_bodies
 from mailraft.node.services import reparse
 from mailraft.node.services.base import HandlerCall
-from mailraft.node.services.reading import blobs
+from mailraft.node.services.reading import blobs, page_bodies
 from mailraft.objects.s3 import BucketUnavailableError
 from mailraft.router.server import service
 from mailraft.v1 import blob_pb2
@@ -226,3 +226,28 @@ async def test_a_new_index_reads_each_pack_once(cluster, monkeypatch):
         found = [each async for each in cluster.mail.iter_search(account, in_body("word17 "))]
         assert len(found) == 1
     assert cluster.requests == []
+
+
+async def test_a_page_reads_its_cold_bodies_by_pack(cluster, monkeypatch):
+    """Each pack costs one request, and a page ends when it has reached its limit of requests."""
+    ids, bodies = [], {}
+    for _ in range(3):
+        ids += await cluster.add_mail(10, size_bytes=20_000)
+        bodies |= await cluster.mail.fetch_small_bodies("alice", ids[-10:])
+        await cluster.move_all()
+    cluster.requests.clear()
+    monkeypatch.setattr(page_bodies, "COLD_REQUESTS_MAX", 2)
+    page = await cluster.mail.get_messages("alice", ids, body_page_bytes=2**20)
+    assert (len(page.messages), len(cluster.requests)) == (20, 2)
+    assert await cluster.mail.fetch_small_bodies("alice", ids[::-1]) == bodies
+    assert (len(bodies), len(cluster.requests)) == (30, 3)
+
+
+async def test_an_outage_fails_no_page(cluster):
+    """Recent mail at the start of a page needs no bucket, and unreadable bodies are omitted."""
+    ids, _ = await add_cold_mail(cluster)
+    new = (await cluster.mail.append("alice", [NEW]))[0].message_id
+    cluster.before_request = refuse
+    page = await cluster.mail.get_messages("alice", [new, *ids], body_page_bytes=2**20)
+    assert (len(page.messages), page.decode_body(0), cluster.requests) == (1, NEW, [])
+    assert await cluster.mail.fetch_small_bodies("alice", [*ids, new]) == {new: NEW}
