@@ -230,3 +230,15 @@ async def test_list_derived_equals_the_full_view(
         rows += zip(page.uids, page.derived, strict=True)
         start = page.next_uid
     assert rows == [(each.memberships[0].uid, each.derived) for each in full.messages]
+
+
+async def test_a_partial_listing_hides_no_message_from_the_next(
+    mail: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node caches a range only if it has all messages before that range."""
+    monkeypatch.setattr(flag_cache, "MESSAGES_MIN", 1)
+    await mail.append("alice", [MAIL] * 9)
+    inbox = await mail.get_mailbox("alice", "INBOX")
+    for first, last in ((7, 9), (1, 2), (4, 6), (1, 5), (3, 9), (1, 9)):
+        page = await mail.list_flags("alice", select(inbox, first, last))
+        assert page.uids == list(range(first, last + 1))
