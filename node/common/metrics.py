@@ -19,7 +19,7 @@ class ColdMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.reads = Counter(
             "mailraft_cold_reads_total",
-            "Reads of cold bodies, by outcome: cached, fetched, unavailable, missing or damaged.",
+            "Reads of pack ranges, by outcome: cached, fetched, unavailable, missing or damaged.",
             ("outcome",),
             registry=registry,
         )

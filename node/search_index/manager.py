@@ -257,7 +257,8 @@ class SearchIndex:
         """Return the result of imap_summaries.read_summaries for an account."""
         shard = self._shards.get(group)
         read = partial(imap_summaries.read_summaries, account_key_prefix(account_id), messages)
-        return (shard and await self._read(shard, read)) or [b""] * len(messages)
+        stored = None if shard is None else await self._read(shard, read)
+        return stored or [b""] * len(messages)
 
     async def read_chunks(self, request: pb.ReadIndexChunksRequest) -> list[pb.AccountChunks]:
         """Return the results for the request of a follower."""

@@ -257,8 +257,8 @@ def _copy_summaries(
     summaries = [(each.uid, message.imap_summary) for message, each in messages] if names else []
     size_bytes, lacking = 0, set[int]()
     for name in names:
-        get_value = values.SUMMARY_VALUES.get(name, lambda _: b"")
-        found = {uid: value for uid, summary in summaries if (value := get_value(summary))}
+        get_value = values.SUMMARY_VALUES.get(name)
+        found = {uid: value for uid, each in summaries if get_value and (value := get_value(each))}
         into[name] |= found
         size_bytes += sum(map(len, found.values()))
         lacking.update(uid for uid, _ in summaries if uid not in found)
