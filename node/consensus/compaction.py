@@ -13,10 +13,13 @@ from dataclasses import dataclass
 # Sizes are tracked per run of consecutive entries. A run ends once it reaches either limit.
 RUN_ENTRIES = 64
 RUN_BYTES = 64 * 1024
-# Only the log of a witness can need more runs, during a long outage. Its last run then grows.
+# A log needs more runs only during a long outage or snapshot transfer. Its last run then grows.
 RUNS_MAX = 8_192
 # Compaction is skipped if it would free less than 1/STEP of a limit, which is not worth a write.
 STEP = 8
+# A compaction also removes the deleted bodies of its entries, so a long log is compacted in steps.
+COMPACTED_ENTRIES_MAX = 20_000
+RECEIVER_FACTOR = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,14 @@ class CompactionLimits:
     entries_max: int = 20_000
     bytes_max: int = 32 * 1024 * 1024
     follower_bytes_max: int = 128 * 1024 * 1024
+
+    @property
+    def receiver_bytes_max(self) -> int:
+        """The limit on the entries that are kept for the receiver of a snapshot.
+
+        It must cover all writes during the transfer, or each snapshot would require another one.
+        """
+        return RECEIVER_FACTOR * self.follower_bytes_max
 
 
 @dataclass(slots=True)
@@ -97,6 +108,14 @@ class LogSizes:
 
         Returns 0 if the whole log is no larger than that.
         """
+        # Every Raft step calls this while a long log is retained, so start at the nearer end.
+        if 2 * size_bytes > self.size_bytes:
+            index, above = 0, self.size_bytes
+            for run in self._runs:
+                if above <= size_bytes:
+                    break
+                index, above = run.last_index, above - run.size_bytes
+            return index
         above = 0
         for run in reversed(self._runs):
             above += run.size_bytes
@@ -119,15 +138,16 @@ def choose_compaction_index(
     needed_from: Collection[int],
     limits: CompactionLimits,
     released_index: int = 0,
+    receivers_from: Collection[int] = (),
 ) -> int | None:
     """Return the index through which to compact the log, or None if it should stay as it is.
 
-    `needed_from` holds the indexes from which connected followers and the receivers of outgoing
-    snapshots will continue. The entries up to `released_index` are compacted whatever the size of
-    the log, because they keep cold bodies on the disk.
+    `needed_from` holds the indexes from which connected followers will continue, and
+    `receivers_from` those of the receivers of snapshots. The entries up to `released_index` are
+    compacted whatever the size of the log, because they keep cold bodies on the disk.
     """
     if released_index > base_index:
-        released = min((released_index, applied_index, *needed_from))
+        released = min((released_index, applied_index, *needed_from, *receivers_from))
         if released > base_index:
             return released
     entries = last_index - base_index
@@ -137,14 +157,17 @@ def choose_compaction_index(
     keep = max(
         last_index - limits.entries_max // 2, sizes.find_index_retaining(limits.bytes_max // 2)
     )
-    needed = max(
-        min(needed_from, default=last_index), sizes.find_index_retaining(limits.follower_bytes_max)
-    )
-    through = min(keep, needed, applied_index)
+    through = min(keep, applied_index)
+    for indexes, bytes_max in (
+        (receivers_from, limits.receiver_bytes_max),
+        (needed_from, limits.follower_bytes_max),
+    ):
+        if (needed := min(indexes, default=through)) < through:
+            through = min(through, max(needed, sizes.find_index_retaining(bytes_max)))
     over_entries = through - base_index >= max(1, limits.entries_max // STEP)
     over_bytes = (
         through > base_index
         and sizes.size_bytes > limits.bytes_max
         and sizes.find_index_retaining(sizes.size_bytes - limits.bytes_max // STEP) <= through
     )
-    return through if over_entries or over_bytes else None
+    return min(through, base_index + COMPACTED_ENTRIES_MAX) if over_entries or over_bytes else None

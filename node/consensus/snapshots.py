@@ -10,8 +10,11 @@ from __future__ import annotations
 from mailraft.node.common.interfaces import LogBase, ReplicaId
 from mailraft.node.consensus.compaction import choose_compaction_index
 from mailraft.node.consensus.messages import SnapshotArrived, SnapshotRequest
-from mailraft.node.consensus.raft import LEADER, Raft, RaftNode
+from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
 from mailraft.node.consensus.replication import AppendReceiver, ConsensusError, ProgressTracker
+
+# After a snapshot, the log is kept for a receiver that makes no progress for at most this long.
+CATCH_UP_STALL_S_MAX = 300.0
 
 
 class Snapshots:
@@ -19,6 +22,8 @@ class Snapshots:
         self._raft, self._appends, self._followers = raft, appends, followers
         # The snapshots in transit: maps each receiver to the index from which it will continue.
         self._outgoing: dict[RaftNode, int] = {}
+        # Maps each receiver whose transfer has ended to its index and the time when it reached it.
+        self._catching_up: dict[RaftNode, tuple[int, float]] = {}
         self.released_index = 0  # The index of a ReleaseLog event, until the next compaction check.
 
     # ---- compaction ------------------------------------------------------------------------------
@@ -33,6 +38,7 @@ class Snapshots:
             needed_from=self._list_needed_indexes(),
             limits=self._raft.settings.compaction,
             released_index=self.released_index,
+            receivers_from=self._track_receivers(),
         )
         self.released_index = 0
         if through is not None:
@@ -45,12 +51,33 @@ class Snapshots:
         raft = self._raft
         if raft.role != LEADER:
             return []
-        needed = [
+        return [
             raft.match_index[node]
             for node in raft.peers
             if node in raft.connected_nodes and not self._followers.progress(node).awaits_snapshot
         ]
-        return [*needed, *self._outgoing.values()]
+
+    def _track_receivers(self) -> list[int]:
+        """Return the indexes from which the receivers of snapshots will continue.
+
+        A receiver still lacks all writes that were made during its transfer. It becomes an ordinary
+        follower only when it is well within the limit for those, or has stopped catching up.
+        """
+        raft = self._raft
+        if not (self._outgoing or self._catching_up) or raft.role != LEADER:
+            return []
+        ordinary_bytes = raft.settings.compaction.follower_bytes_max // 2
+        earlier, self._catching_up = self._catching_up, {}
+        for node in raft.peers:
+            if node not in earlier or self._followers.progress(node).awaits_snapshot:
+                continue
+            index, reached_s = earlier[node]
+            if raft.match_index[node] > index:
+                index, reached_s = raft.match_index[node], environment.now
+            is_far_behind = index < raft.journal.sizes.find_index_retaining(ordinary_bytes)
+            if is_far_behind and environment.now - reached_s < CATCH_UP_STALL_S_MAX:
+                self._catching_up[node] = index, reached_s
+        return [*self._outgoing.values(), *(index for index, _ in self._catching_up.values())]
 
     # ---- leader: followers that need a snapshot --------------------------------------------------
 
@@ -62,6 +89,7 @@ class Snapshots:
         raft = self._raft
         if raft.role != LEADER:
             self._outgoing.clear()
+            self._catching_up.clear()
             return []
         receivers = [
             node
@@ -76,7 +104,8 @@ class Snapshots:
 
     def on_sent(self, replica: ReplicaId) -> None:
         """Probe a follower's log after a snapshot transfer to it has succeeded or failed."""
-        if self._outgoing.pop(RaftNode(replica), None) is not None:
+        if (index := self._outgoing.pop(RaftNode(replica), None)) is not None:
+            self._catching_up[RaftNode(replica)] = index, environment.now
             self._followers.probe(RaftNode(replica))
             self._followers.progress(RaftNode(replica)).needs_append = True
 

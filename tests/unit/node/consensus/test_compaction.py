@@ -7,7 +7,12 @@ from random import Random
 
 import pytest
 
-from mailraft.node.consensus.compaction import CompactionLimits, LogSizes, choose_compaction_index
+from mailraft.node.consensus.compaction import (
+    COMPACTED_ENTRIES_MAX,
+    CompactionLimits,
+    LogSizes,
+    choose_compaction_index,
+)
 
 LIMITS = CompactionLimits(entries_max=1_000, bytes_max=100_000, follower_bytes_max=400_000)
 
@@ -19,6 +24,7 @@ def through(
     base: int = 1,
     applied: int | None = None,
     needed: Sequence[int] = (),
+    receivers: Sequence[int] = (),
     released: int = 0,
 ) -> int | None:
     """Return the index through which a log would be compacted under LIMITS."""
@@ -28,6 +34,7 @@ def through(
         applied_index=last if applied is None else applied,
         last_index=last,
         needed_from=needed,
+        receivers_from=receivers,
         limits=LIMITS,
         released_index=released,
     )
@@ -83,6 +90,19 @@ def test_entries_that_a_connected_follower_needs_are_kept() -> None:
     capped = through(make_log(2_000, 1_000), 2_001, needed=(1,))
     assert capped is not None
     assert 1_590 <= capped <= 1_670
+
+
+def test_more_entries_are_kept_for_the_receiver_of_a_snapshot() -> None:
+    """The receiver of a snapshot has a higher limit, which still bounds the log."""
+    assert through(make_log(2_000, 1_000), 2_001, receivers=(1,), needed=(0,)) is None
+    assert through(make_log(2_000, 1_000), 2_001, receivers=(700,)) == 700
+    assert through(make_log(100, 10), 101, released=60, receivers=(40,)) == 40
+    assert through(make_log(300, LIMITS.receiver_bytes_max // 200), 301, receivers=(1,)) == 101
+
+
+def test_a_long_log_is_compacted_in_steps() -> None:
+    """The log that was kept for a failed transfer is not removed by a single write."""
+    assert through(LogSizes(1, 10**6, 10**9), 10**6) == 1 + COMPACTED_ENTRIES_MAX
 
 
 def test_a_small_compaction_is_skipped() -> None:
