@@ -219,8 +219,10 @@ class NodeServer:
             self._listener = PeerListener(
                 self._frames, options.credentials, self._audit.record, options.connections_max
             )
-            throttle = Throttle(self._lag.recent_lag_ms)
-            self._snapshots = SnapshotSender(maps, runtime, options.credentials, throttle)
+            self._snapshots = SnapshotSender(
+                maps, runtime, options.credentials, Throttle(self._lag.recent_lag_ms)
+            )
+            self._snapshot_receiver = SnapshotReceiver(maps, runtime)
             self._derive_again = Reparser(
                 self,
                 self._replicas_to_maintain,
@@ -360,6 +362,7 @@ class NodeServer:
         self._cleanups.push_async_callback(self._copies.close)
         self._cleanups.push_async_callback(self.cold_reader.close)
         self._start_task(self._snapshots.run(), "snapshots")
+        self._start_task(self._snapshot_receiver.run(sleep), "partial snapshots")
         self._start_task(self.digest_exchange.run(sleep), "digests")
         self._cleanups.push_async_callback(self._streams.stop)
         await server.start()
@@ -537,7 +540,7 @@ class NodeServer:
             view,
             self._frames,
             self._listener,
-            SnapshotReceiver(view, runtime),
+            self._snapshot_receiver,
             self.digest_exchange,
             self._positions,
         )

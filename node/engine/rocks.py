@@ -251,7 +251,7 @@ class RocksBackend:
     def ingest(self, family: str, tables: Sequence[TableWriter]) -> None:
         """Ingest finished tables into a column family.
 
-        This blocks the event loop briefly, once per received snapshot.
+        This blocks the event loop for a time that is proportional to the number of tables.
         """
         self._require_db()
         options = IngestExternalFileOptions()

@@ -13,6 +13,7 @@ from typing import Final
 
 import google_crc32c
 
+from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, TableWriter
@@ -23,9 +24,12 @@ from mailraft.node.engine.records import AppliedPosition
 # event loop.
 PACK_BYTES: Final = 256 * 1024
 PACK_ROWS: Final = 500
-# A table is finished after the pack that reaches this size. Finishing syncs the table, which blocks
-# the event loop briefly.
+# A table is synced and ingested after the pack that reaches this size, which blocks the event loop
+# briefly.
 TABLE_BYTES: Final = 8 * 1024 * 1024
+# RocksDB delays all writes once a column family has 20 tables in level 0.
+LEVEL0_TABLES_MAX: Final = 10
+_LEVEL0_TABLES: Final = "rocksdb.num-files-at-level0"
 
 _ROW = struct.Struct("<II")
 _HEAD = struct.Struct("<QII")
@@ -33,8 +37,7 @@ _CRC = struct.Struct("<I")
 
 # The values match mailraft.internal.v1.SnapshotFamily.
 STATE_FAMILY, BODY_FAMILY = 1, 2
-_FAMILIES = ((STATE_FAMILY, keys.STATE), (BODY_FAMILY, keys.BODY))
-_NAMES = dict(_FAMILIES)
+_NAMES = {STATE_FAMILY: keys.STATE, BODY_FAMILY: keys.BODY}
 
 
 class SnapshotDamagedError(Exception):
@@ -116,18 +119,29 @@ class SnapshotSource:
 
 
 class SnapshotSink:
-    """Writes a received snapshot to SST files, as a copy of the state that is not in use yet."""
+    """Stores a received snapshot, one table at a time, in a generation that is not live yet.
+
+    Nothing reads that generation until it is installed. The caller drops it if the transfer fails,
+    and the store drops it at the next start if the process ends first.
+    """
 
     def __init__(self, backend: Backend, group: GroupId, generation: int) -> None:
         self._backend, self._group, self._generation = backend, group, generation
         self._prefix = keys.state_prefix(group, generation)
-        self._tables: dict[int, list[TableWriter]] = {STATE_FAMILY: [], BODY_FAMILY: []}
         self._table: TableWriter | None = None
         self._family = STATE_FAMILY
         self._last_key = b""
         self._rows = self._checksum = 0
         self._applied: AppliedPosition | None = None
         self.packs_received = 0
+
+    @property
+    def is_ahead_of_compaction(self) -> bool:
+        """Whether the next table should wait, because it could stall the writes of all groups."""
+        if self._table is not None:
+            return False
+        tables = self._backend.statistics([_LEVEL0_TABLES]).get(_LEVEL0_TABLES, {})
+        return tables.get(_NAMES[self._family], 0) >= LEVEL0_TABLES_MAX
 
     def add(self, pack: SnapshotPack) -> None:
         """Verify the next pack (batch of snapshot rows) and write its rows. Raises
@@ -143,7 +157,7 @@ class SnapshotSink:
                 f"pack {pack.number} has the unexpected family {pack.family}"
             )
         if pack.family != self._family:
-            self._finish_table()
+            self._ingest_table()
             self._family, self._last_key = pack.family, b""
         for key, value in rows:
             self._put(key, value)
@@ -151,10 +165,10 @@ class SnapshotSink:
         self._checksum = google_crc32c.extend(self._checksum, _CRC.pack(pack.crc32c))
         self.packs_received += 1
         if self._table is not None and self._table.size_bytes >= TABLE_BYTES:
-            self._finish_table()
+            self._ingest_table()
 
     def finish(self, totals: SnapshotTotals, applied: AppliedPosition) -> None:
-        """Verify the totals after the last pack, and durably ingest the tables.
+        """Verify the totals after the last pack, and durably ingest the last table.
 
         Raises SnapshotDamagedError or DiskError.
         """
@@ -165,15 +179,10 @@ class SnapshotSink:
             raise SnapshotDamagedError(
                 f"the snapshot contains {self._applied}, but {applied} was announced"
             )
-        self._finish_table()
-        for family, name in _FAMILIES:
-            if self._tables[family]:
-                self._backend.ingest(name, self._tables[family])
+        self._ingest_table()
 
     def discard(self) -> None:
-        """Delete the table files of a snapshot that will not be finished."""
-        for table in (*self._tables[STATE_FAMILY], *self._tables[BODY_FAMILY]):
-            table.discard()
+        """Delete the table that is being written, because the snapshot will not be finished."""
         if self._table is not None:
             self._table.discard()
 
@@ -189,11 +198,12 @@ class SnapshotSink:
         self._table.put(self._prefix + key, value)
         self._last_key = key
 
-    def _finish_table(self) -> None:
+    def _ingest_table(self) -> None:
         if self._table is not None:
             self._table.finish()
-            self._tables[self._family].append(self._table)
+            self._backend.ingest(_NAMES[self._family], [self._table])
             self._table = None
+            failpoints.hit("snapshot.after_table")
 
 
 def _split_into_packs(scan: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:

@@ -18,6 +18,7 @@ import grpc
 from mailraft.internal.v1 import snapshot_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import ClusterView, GroupId, LogBase
+from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.messages import SnapshotArrived
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
@@ -30,8 +31,12 @@ log = logging.getLogger(__name__)
 
 # The limit on snapshots that a node receives concurrently. Each group can have only one.
 RECEIVING_MAX = 2
-# How long a partial snapshot is kept for the sender to resume it.
-RESUME_S_MAX = 60.0
+# A partial snapshot is kept this long for its sender to resume it. After the shorter time, it may
+# have to make room for the snapshot of another group.
+RESUME_S_MIN, RESUME_S_MAX = 60.0, 360.0
+EXPIRE_EVERY_S = 10.0
+# The wait for RocksDB's compaction before each table, which is shorter than the sender's timeout.
+COMPACTION_WAIT_S_MAX, COMPACTION_POLL_S = 10.0, 0.05
 # A sender that is silent for this long counts as gone.
 SILENCE_S_MAX = 20.0
 
@@ -49,7 +54,7 @@ class _IncomingSnapshot:
     offer: snapshot_pb2.SnapshotOffer
     generation: int
     sink: SnapshotSink
-    streaming: bool = True
+    stream: object | None = None  # Identifies the only call that may add packs.
     idle_since_s: float = field(default_factory=time.monotonic)
 
 
@@ -60,6 +65,12 @@ class SnapshotReceiver:
         self._view, self._runtime = view, runtime
         self._store, self._host = runtime.store, runtime.host
         self._receiving: dict[GroupId, _IncomingSnapshot] = {}
+
+    async def run(self, sleep: Sleep) -> None:
+        """Delete the partial snapshots that their senders have abandoned. Runs until cancelled."""
+        while True:
+            await sleep(EXPIRE_EVERY_S)
+            self._expire(RESUME_S_MAX)
 
     async def serve(
         self,
@@ -79,18 +90,22 @@ class SnapshotReceiver:
             if self._is_already_committed(offer):
                 yield snapshot_pb2.InstallSnapshotResponse(verdict=DONE)
                 return
-            receiving = await self._begin(offer)
+            receiving = self._begin(offer)
+            # A sender can notice a broken connection first, so its new call replaces the old one.
+            receiving.stream = requests
+            await self._runtime.wait_durable()  # The generation must be reserved durably.
+            failpoints.hit("snapshot.after_burn")
             yield snapshot_pb2.InstallSnapshotResponse(packs_held=receiving.sink.packs_received)
             async for response in self._receive_packs(requests, receiving):
                 yield response
         except (_InvalidSnapshotError, SnapshotDamagedError, EngineError) as error:
             log.warning("rejected a snapshot of shard %d: %s", offer.group, error)
-            if receiving is not None:
+            if receiving is not None and receiving.stream is requests:
                 self._drop(receiving)
             yield snapshot_pb2.InstallSnapshotResponse(verdict=REFUSED, reason=str(error))
         finally:
-            if receiving is not None:
-                receiving.streaming, receiving.idle_since_s = False, time.monotonic()
+            if receiving is not None and receiving.stream is requests:
+                receiving.stream, receiving.idle_since_s = None, time.monotonic()
 
     # ---- starting a transfer ---------------------------------------------------------------------
 
@@ -98,6 +113,9 @@ class SnapshotReceiver:
         reason = check_addressing(self._view, offer)
         if reason:
             raise _InvalidSnapshotError(reason)
+        self._check_replica(offer)
+
+    def _check_replica(self, offer: snapshot_pb2.SnapshotOffer) -> None:
         status = self._host.status(offer.group)
         if status is None or status.replica != offer.to_replica:
             raise _InvalidSnapshotError(f"replica {offer.to_replica:#x} does not run on this node")
@@ -106,20 +124,20 @@ class SnapshotReceiver:
         status = self._host.status(offer.group)
         return status is not None and status.commit_index >= offer.index
 
-    async def _begin(self, offer: snapshot_pb2.SnapshotOffer) -> _IncomingSnapshot:
+    def _begin(self, offer: snapshot_pb2.SnapshotOffer) -> _IncomingSnapshot:
         """Resume the partial snapshot that matches a sender's offer, or start a new one.
 
         A new snapshot is stored under a new generation number, apart from the current state.
         """
-        self._expire()
         existing = self._receiving.get(offer.group)
         if existing is not None:
-            if existing.streaming:
-                raise _InvalidSnapshotError("another snapshot of the group is being received")
             if existing.offer == offer:
-                existing.streaming = True
                 return existing
+            if existing.stream is not None:
+                raise _InvalidSnapshotError("another snapshot of the group is being received")
             self._drop(existing)
+        if len(self._receiving) >= RECEIVING_MAX:
+            self._expire(RESUME_S_MIN)
         if len(self._receiving) >= RECEIVING_MAX:
             raise _InvalidSnapshotError(f"{RECEIVING_MAX} snapshots are already being received")
         generation = self._store.reserve_generation(offer.group)
@@ -127,19 +145,14 @@ class SnapshotReceiver:
             offer, generation, self._store.receive(offer.group, generation)
         )
         self._receiving[offer.group] = receiving
-        try:
-            await self._runtime.wait_durable()
-        # The sender is gone, and no other code knows about this transfer yet.
-        except BaseException:
-            self._drop(receiving)
-            raise
-        failpoints.hit("snapshot.after_burn")
         return receiving
 
-    def _expire(self) -> None:
+    def _expire(self, idle_s_max: float) -> None:
+        """Drop the interrupted snapshots that are empty or have been idle for too long."""
         now_s = time.monotonic()
         for receiving in list(self._receiving.values()):
-            if not receiving.streaming and now_s - receiving.idle_since_s > RESUME_S_MAX:
+            is_expired = now_s - receiving.idle_since_s > idle_s_max
+            if receiving.stream is None and (is_expired or not receiving.sink.packs_received):
                 self._drop(receiving)
 
     def _drop(self, receiving: _IncomingSnapshot) -> None:
@@ -156,6 +169,10 @@ class SnapshotReceiver:
         receiving: _IncomingSnapshot,
     ) -> AsyncIterator[snapshot_pb2.InstallSnapshotResponse]:
         while (request := await _read_next(requests)) is not None:
+            await wait_for_compaction(receiving.sink)
+            if receiving.stream is not requests:
+                return
+            self._check_replica(receiving.offer)  # The move may have been cancelled.
             match request.WhichOneof("frame"):
                 case "pack":
                     receiving.sink.add(pack_from_wire(request.pack))
@@ -192,6 +209,13 @@ class SnapshotReceiver:
             offer.from_node,
             "live" if installed else "no longer needed",
         )
+
+
+async def wait_for_compaction(sink: SnapshotSink) -> None:
+    """Wait for a limited time until RocksDB can take another table without delaying writes."""
+    deadline_s = time.monotonic() + COMPACTION_WAIT_S_MAX
+    while sink.is_ahead_of_compaction and time.monotonic() < deadline_s:  # noqa: ASYNC110 - RocksDB has no event
+        await asyncio.sleep(COMPACTION_POLL_S)
 
 
 async def _read_next(

@@ -34,7 +34,10 @@ log = logging.getLogger(__name__)
 WINDOW_BYTES = 4 * 1024 * 1024
 # Between two responses, the receiver may have to flush, ingest and wait for a Raft step.
 STALL_S_MAX = 20.0
-ATTEMPTS_MAX = 5
+# An interrupted transfer is attempted at least this often after its last progress. Other snapshots
+# wait meanwhile, so further attempts take no longer than starting again would, up to OUTAGE_S_MAX.
+ATTEMPTS_MIN = 5
+OUTAGE_S_MAX = 300.0
 RESUME_S = 0.2
 # The delay between a failed snapshot and the next one to the same replica.
 RETRY_S = 1.0
@@ -65,7 +68,7 @@ class _PackFeed:
         # The packs that were read but not acknowledged.
         self._unacknowledged: deque[SnapshotPack] = deque()
         self._next = 0  # The number of unacknowledged packs already sent on the current stream.
-        self.in_flight_bytes = self.sent_bytes = 0
+        self.in_flight_bytes = self.sent_bytes = self.acknowledged_packs = 0
         self.held_loop_ms = 0.0
 
     def take(self) -> SnapshotPack | None:
@@ -87,6 +90,7 @@ class _PackFeed:
 
     def acknowledge(self, count: int) -> None:
         """Release the first `count` batches of snapshot rows, which the receiver acknowledged."""
+        self.acknowledged_packs = count
         while self._unacknowledged and self._unacknowledged[0].number < count:
             if self._next == 0:
                 self._unacknowledged.popleft()
@@ -99,12 +103,12 @@ class _PackFeed:
 
         Raises SnapshotRejectedError if the next pack is no longer available.
         """
-        self._next = self.in_flight_bytes = 0
-        self.acknowledge(count)
-        if self._unacknowledged and self._unacknowledged[0].number != count:
+        if count < self.acknowledged_packs:
             raise SnapshotRejectedError(
                 f"cannot resume the snapshot transfer, because pack {count} is no longer buffered"
             )
+        self._next = self.in_flight_bytes = 0
+        self.acknowledge(count)
 
     def end(self) -> snapshot_pb2.SnapshotEnd:
         return end_to_wire(self._source)
@@ -169,22 +173,7 @@ class SnapshotSender:
         start_s = time.perf_counter()
         offer, feed = self._begin(request)
         feed.held_loop_ms = (time.perf_counter() - start_s) * 1000
-        attempt = 0
-        while True:
-            attempt += 1
-            try:
-                await self._attempt(request, offer, feed)
-                break
-            except _RESUMABLE_ERRORS as error:
-                if attempt == ATTEMPTS_MAX:
-                    raise
-                log.info(
-                    "the snapshot transfer of shard %d was interrupted: %s",
-                    request.group,
-                    _describe_error(error),
-                )
-                await asyncio.sleep(RESUME_S * attempt)
-        self.metrics.sent_bytes += feed.sent_bytes
+        await self._transfer(request, offer, feed)
         self.metrics.held_loop_ms_max = max(self.metrics.held_loop_ms_max, feed.held_loop_ms)
         log.info(
             "sent a snapshot of shard %d at index %d: %.1f MiB to node %d in %.2f s; the "
@@ -223,6 +212,36 @@ class SnapshotSender:
         )
         return offer, _PackFeed(source)
 
+    async def _transfer(
+        self, request: SnapshotRequest, offer: snapshot_pb2.SnapshotOffer, feed: _PackFeed
+    ) -> None:
+        """Send a snapshot, and resume it after each interruption while it makes progress."""
+        start_s = deadline_s = time.monotonic()
+        failures = acknowledged_packs = 0
+        while True:
+            try:
+                return await self._attempt(request, offer, feed)
+            except _RESUMABLE_ERRORS as error:
+                now_s = time.monotonic()
+                if feed.acknowledged_packs > acknowledged_packs:
+                    failures, acknowledged_packs = 0, feed.acknowledged_packs
+                    deadline_s = now_s + min(now_s - start_s, OUTAGE_S_MAX)
+                failures += 1
+                may_wait = now_s < deadline_s and self._is_follower(request)
+                if failures >= ATTEMPTS_MIN and not may_wait:
+                    raise
+                if failures == 1:
+                    log.info(
+                        "the snapshot transfer of shard %d was interrupted: %s",
+                        request.group,
+                        _describe_error(error),
+                    )
+                await asyncio.sleep(RESUME_S * min(failures, ATTEMPTS_MIN))
+
+    def _is_follower(self, request: SnapshotRequest) -> bool:
+        """Return whether this node still leads the group, and the receiver is still a member."""
+        return request.replica in self._host.progress(request.group)
+
     async def _attempt(
         self, request: SnapshotRequest, offer: snapshot_pb2.SnapshotOffer, feed: _PackFeed
     ) -> None:
@@ -246,6 +265,7 @@ class SnapshotSender:
     async def _pump(self, stream: _SnapshotStream, feed: _PackFeed) -> None:
         while (pack := feed.take()) is not None:
             await stream.write(snapshot_pb2.InstallSnapshotRequest(pack=pack_to_wire(pack)))
+            self.metrics.sent_bytes += pack.size_bytes
             # One throttle covers all snapshots of this node.
             await self._throttle.pace(pack.size_bytes)
             while feed.in_flight_bytes > WINDOW_BYTES:

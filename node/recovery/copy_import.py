@@ -27,6 +27,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus.messages import entries_from_wire
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
 from mailraft.node.engine.snapshot import SnapshotSink, SnapshotTotals
+from mailraft.node.peers.snapshot_receiver import wait_for_compaction
 from mailraft.node.recovery.witness_log import WitnessTail
 from mailraft.node.repair import copy_reader
 from mailraft.node.repair.copies import UnreadableCopyError
@@ -121,6 +122,7 @@ async def _read_frames(
                 case copy_reader.APPLIED:
                     offer.ParseFromString(data)
                 case copy_reader.PACK:
+                    await wait_for_compaction(sink)
                     sink.add(pack_from_wire(snapshot_pb2.SnapshotPack.FromString(data)))
                 case copy_reader.END:
                     end = snapshot_pb2.SnapshotEnd.FromString(data)

@@ -66,6 +66,7 @@ CRASH_POINTS = (
     ("compaction.before", 1, 40),
     ("compaction.after", 30, 40),
     ("snapshot.after_burn", 30, 40),
+    ("snapshot.after_table", 30, 40),
     ("snapshot.before_ingest", 30, 40),
     ("snapshot.after_ingest", 30, 40),
     ("snapshot.before_flip", 30, 40),

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -14,10 +17,11 @@ from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
 from mailraft.node.common import failpoints
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.settings import RaftSettings
-from mailraft.node.engine import keys
+from mailraft.node.engine import keys, snapshot
 from mailraft.node.engine.snapshot import SnapshotPack
 from mailraft.node.engine.store import Store
 from mailraft.node.peers import snapshot_receiver, snapshot_sender
+from mailraft.node.runtime.snapshot_frames import pack_to_wire
 from mailraft.wire import errors
 from three_nodes import SHARD, ThreeNodes, wait_until
 
@@ -247,3 +251,92 @@ async def test_a_replica_with_a_damaged_log_is_quarantined(
     async with nodes.client() as mail:
         await mail.deliver(b"Subject: without it\r\n\r\n", to=["alice"])
     assert not replica.leadership.leader, "it hears nothing"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize("fault", ["frequent breaks", "long outage"])
+async def test_a_transfer_outlasts_an_unreliable_connection(
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    """Neither many interruptions nor many failed attempts in a row restart a transfer."""
+    monkeypatch.setattr(snapshot, "PACK_BYTES", 1)
+    monkeypatch.setattr(snapshot_sender, "WINDOW_BYTES", 0)
+    monkeypatch.setattr(snapshot_sender, "RESUME_S", 0.0)
+    behind = await leave_behind(nodes, messages=12)
+    offers: list[int] = []
+    attempts = snapshot_sender.ATTEMPTS_MIN + 3
+    write = snapshot_sender._SnapshotStream.write
+    # Each pack appears to take a minute, so that the transfer is worth waiting for.
+    clock = SimpleNamespace(
+        monotonic=lambda: 0.0, perf_counter=time.perf_counter, time_ns=time.time_ns
+    )
+    monkeypatch.setattr(snapshot_sender, "time", clock)
+
+    async def write_or_fail(
+        stream: snapshot_sender._SnapshotStream, request: snapshot_pb2.InstallSnapshotRequest
+    ) -> None:
+        if request.HasField("offer"):
+            offers.append(request.offer.snapshot_id)
+        elif fault == "long outage":
+            clock.monotonic = lambda: 60.0 * request.pack.number
+        is_down = fault == "long outage" and len(offers) > 1
+        if len(offers) < attempts and (is_down or request.pack.number == 2 * len(offers)):
+            raise ConnectionError("cut by the test")
+        await write(stream, request)
+
+    monkeypatch.setattr(snapshot_sender._SnapshotStream, "write", write_or_fail)
+    await nodes.start(behind)
+    await wait_until(nodes.is_converged)
+    assert offers == [offers[0]] * attempts
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+async def test_a_partial_snapshot_is_taken_over_paced_and_finally_deleted(
+    nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new call replaces an open one, tables wait for compaction, and abandoned ones expire."""
+    monkeypatch.setattr(snapshot, "TABLE_BYTES", 1)
+    follower = next(number for number in nodes.running if number != nodes.leader)
+    node = nodes.running[follower]
+    offer = snapshot_pb2.SnapshotOffer(
+        cluster_id=nodes.map.cluster_id,
+        from_node=nodes.leader,
+        to_node=follower,
+        group=SHARD,
+        to_replica=next(iter(node.replicas())).replica,
+        index=1000,
+    )
+
+    def build_request(number: int) -> snapshot_pb2.InstallSnapshotRequest:
+        row = snapshot.encode_row(b"%d" % number, b"")
+        pack = snapshot.build_pack(number, snapshot.STATE_FAMILY, 1, row)
+        return snapshot_pb2.InstallSnapshotRequest(pack=pack_to_wire(pack))
+
+    def count_rows() -> int:
+        bounds = keys.state_prefix(SHARD, 2), keys.state_prefix(SHARD + 1, 0)
+        return len(list(node._store._backend.scan(keys.STATE, *bounds)))
+
+    async with grpc.aio.insecure_channel(nodes.map.nodes[follower - 1].address) as channel:
+        stub = peer_service_pb2_grpc.PeerServiceStub(channel)
+        old, new = (snapshot_sender._SnapshotStream(stub) for _ in range(2))
+        for number, stream in enumerate((old, new)):
+            await stream.write(snapshot_pb2.InstallSnapshotRequest(offer=offer))
+            assert (await stream.read()).packs_held == number
+            await stream.write(build_request(number))
+            await stream.read()
+        await old.write(build_request(1))
+        with pytest.raises(ConnectionError):
+            await old.read()
+        with monkeypatch.context() as patch:
+            patch.setattr(snapshot, "LEVEL0_TABLES_MAX", 0)
+            await new.write(build_request(2))
+            await asyncio.sleep(0.2)
+            assert count_rows() == 2
+        assert (await new.read()).packs_held == count_rows() == 3
+        new.cancel()
+    monkeypatch.setattr(snapshot_receiver, "RESUME_S_MAX", 0.0)
+    expiring = asyncio.create_task(node._snapshot_receiver.run(lambda _: asyncio.sleep(0.01)))
+    await wait_until(lambda: count_rows() == 0)
+    expiring.cancel()

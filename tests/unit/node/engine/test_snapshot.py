@@ -33,7 +33,7 @@ from mailraft.node.common.interfaces import (
     Put,
     SaveHardState,
 )
-from mailraft.node.engine import keys
+from mailraft.node.engine import keys, snapshot
 from mailraft.node.engine.errors import CorruptionError, InvalidWriteError
 from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import (
@@ -290,6 +290,34 @@ def test_leftovers_are_removed_at_the_next_start(
     ):
         assert not list(store._backend.scan(family, low, high))
     assert store.reserve_generation(GROUP) == first + 1
+
+
+def test_a_snapshot_is_ingested_in_steps_that_a_restart_undoes(
+    machine: StoreMachine, follower: StoreMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each table is ingested when it is full, stays invisible, and is removed after a restart."""
+    monkeypatch.setattr(snapshot, "TABLE_BYTES", 1)
+    fill(machine.store, 150)
+    fill(follower.store, 5, seed=2)
+    before = read_state(follower.store)
+    packs, _ = read_packs(machine.store.snapshot(GROUP))
+    assert len(packs) > 2
+
+    def count_received_rows() -> int:
+        bounds = keys.state_prefix(GROUP, 2), keys.state_prefix(GROUP + 1, 0)
+        scan = follower.store._backend.scan
+        return len([*scan(keys.STATE, *bounds), *scan(keys.BODY, *bounds)])
+
+    for count in range(1, len(packs) + 1):
+        generation = follower.store.reserve_generation(GROUP)
+        follower.store.flush()
+        sink = follower.store.receive(GROUP, generation)
+        for pack in packs[:count]:
+            sink.add(pack)
+        assert count_received_rows() == sum(pack.row_count for pack in packs[:count])
+        assert read_state(follower.store) == before
+        assert read_state(follower.restart()) == before
+        assert count_received_rows() == 0
 
 
 def test_the_old_generation_stays_while_it_is_read(
