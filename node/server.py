@@ -91,6 +91,7 @@ from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import BYTES_PER_S, Scrub
 from mailraft.node.replica.shard import Replica
+from mailraft.node.runtime.dropped_replicas import reclaim_dropped_replicas
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
@@ -380,6 +381,7 @@ class NodeServer:
             "disk",
         )
         self._start_task(collect_garbage(self._space, self._store.collect_garbage), "garbage")
+        self._start_task(reclaim_dropped_replicas(self._store, sleep), "dropped replicas")
         self._start_task(compact_discarded_logs(runtime, sleep), "witness disk")
         self._start_task(self._scrub.run(self.timer), "scrub")
         self._start_task(self._repairs.run(sleep), "repairs")

@@ -149,6 +149,12 @@ class Backend(Protocol):
         and raises DiskError.
         """
 
+    def compact_range(self, family: str, start: bytes, end: bytes) -> None:
+        """Rewrite the tables of a key range without their deleted rows.
+
+        The call blocks on the disk, and raises DiskError.
+        """
+
     def flush_memtables(self) -> None:
         """Write the memtables to tables. The call blocks on the disk, and raises DiskError."""
 

@@ -1,7 +1,8 @@
 """Manages the generations of a group's state and bodies: their views and their removal.
 
 A snapshot is received under a new generation, and a single write makes it live. The replaced
-generation is removed when its last view is released. Generation numbers are never reused.
+generation is removed when its last view is released. Generation numbers are never reused. A
+marker records each removal until the disk space has been reclaimed.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Generations:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._views: weakref.WeakValueDictionary[_Key, StateView] = weakref.WeakValueDictionary()
-        self._retired: list[_Key] = []
+        self._retired: list[tuple[_Key, bool]] = []  # Each generation, and whether it is empty.
 
     def view(self, state: GroupState) -> StateView:
         key = (state.group, state.metadata.generation)
@@ -50,8 +51,8 @@ class Generations:
         row = self._backend.get(keys.STATE, prefix + keys.SHARD_RECORD)
         return records.decode_applied(row) if row is not None else None
 
-    def retire(self, group: GroupId, generation: int) -> None:
-        self._retired.append((group, generation))
+    def retire(self, group: GroupId, generation: int, *, is_empty: bool = False) -> None:
+        self._retired.append(((group, generation), is_empty))
 
     @property
     def has_retired(self) -> bool:
@@ -65,11 +66,14 @@ class Generations:
 
         A scan that has already started is pinned, so it is not affected.
         """
-        unreferenced = [key for key in self._retired if key not in self._views]
-        self._retired = [key for key in self._retired if key in self._views]
-        for group, generation in unreferenced:
-            _delete(batch, group, generation, generation + 1)
-        return bool(unreferenced)
+        retired, self._retired = self._retired, []
+        for key, is_empty in retired:
+            if key in self._views:
+                self._retired.append((key, is_empty))
+            else:
+                group, generation = key
+                _delete(batch, group, generation, generation + 1, is_empty=is_empty)
+        return len(self._retired) < len(retired)
 
 
 def sweep(
@@ -90,6 +94,14 @@ def sweep_all(backend: Backend, batch: WriteBatchBuilder, group: GroupId, last: 
         _delete(batch, group, 0, last + 1)
 
 
+def compact_dropped(backend: Backend, marker: bytes) -> None:
+    """Rewrite the tables that still hold the rows of deleted generations, or of their log."""
+    group, first, end = keys.parse_dropped_generations(marker)
+    log = keys.LOG, keys.log_entry(group, 0), keys.log_entry(group, keys.INDEX_END)
+    for family, low, high in (*_ranges(group, first, end), log):
+        backend.compact_range(family, low, high)
+
+
 def _has_rows(backend: Backend, group: GroupId, first: int, end: int) -> bool:
     return any(
         next(backend.scan(family, low, high), None) is not None
@@ -97,9 +109,13 @@ def _has_rows(backend: Backend, group: GroupId, first: int, end: int) -> bool:
     )
 
 
-def _delete(batch: WriteBatchBuilder, group: GroupId, first: int, end: int) -> None:
+def _delete(
+    batch: WriteBatchBuilder, group: GroupId, first: int, end: int, *, is_empty: bool = False
+) -> None:
     for family, low, high in _ranges(group, first, end):
         batch.delete_range(family, low, high)
+    if not is_empty:
+        batch.put(keys.META, keys.dropped_generations(group, first, end), b"")
 
 
 def _ranges(group: GroupId, first: int, end: int) -> tuple[tuple[str, bytes, bytes], ...]:

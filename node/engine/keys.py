@@ -43,6 +43,20 @@ def removed_group(group: int) -> bytes:
     return b"gone" + U32.pack(group)
 
 
+_DROPPED = struct.Struct(">4sIII")
+
+
+def dropped_generations(group: int, first: int, end: int) -> bytes:
+    """Return the key that marks a half-open range of deleted generations as still on the disk."""
+    return _DROPPED.pack(b"drop", group, first, end)
+
+
+def parse_dropped_generations(key: bytes) -> tuple[int, int, int]:
+    _, group, first, end = _DROPPED.unpack(key)
+    return group, first, end
+
+
+DROPPED_GENERATIONS = (b"drop", b"droq")  # The half-open range of all dropped_generations() keys.
 REMOVED_GROUPS = (b"gone", b"gonf")  # The half-open range of all removed_group() keys.
 GROUP_RECORDS = (b"group", b"grouq")  # The half-open range of all group_record() keys.
 

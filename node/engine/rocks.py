@@ -292,6 +292,15 @@ class RocksBackend:
             except Exception as error:
                 raise self._on_write_error("collect garbage", error) from error
 
+    def compact_range(self, family: str, start: bytes, end: bytes) -> None:
+        with self._collecting:
+            if self._db is None:
+                return
+            try:
+                _compact(self._families[family], BottommostLevelCompaction.skip(), start, end)
+            except Exception as error:
+                raise self._on_write_error("compact", error) from error
+
     def flush_memtables(self) -> None:
         with self._collecting:
             if self._db is None:
@@ -468,12 +477,17 @@ def _scan_backward(
         del cursor, bounds  # The cursor must be freed first.
 
 
-def _compact(family: Rdict, last_level: BottommostLevelCompaction) -> None:
-    """Compact a whole column family without the GIL, alongside RocksDB's own compactions."""
+def _compact(
+    family: Rdict,
+    last_level: BottommostLevelCompaction,
+    start: bytes | None = None,
+    end: bytes | None = None,
+) -> None:
+    """Compact a column family or a key range without the GIL, alongside other compactions."""
     options = CompactOptions()
     options.set_exclusive_manual_compaction(False)
     options.set_bottommost_level_compaction(last_level)
-    family.compact_range(None, None, options)
+    family.compact_range(start, end, options)
 
 
 def _allocated_bytes(path: Path) -> int:

@@ -38,7 +38,7 @@ from mailraft.node.engine.errors import (
 from mailraft.node.engine.files.data_directory import check_identity, make_directory
 from mailraft.node.engine.files.extent import ReplicaExtent, measure_extent
 from mailraft.node.engine.files.watermark import FileWatermark
-from mailraft.node.engine.generations import Generations, sweep, sweep_all
+from mailraft.node.engine.generations import Generations, compact_dropped, sweep, sweep_all
 from mailraft.node.engine.groups import FIRST_GENERATION, GroupState, initial_state, load_group
 from mailraft.node.engine.log import GroupLog, load_stored_log
 from mailraft.node.engine.options import StoreOptions
@@ -368,10 +368,12 @@ class Store:
         for state, applying in applied:
             self._generations.update_cache(state, applying.effects)
         for group, state in changed.items():  # tidy: a plain dict
-            before, self._groups[group] = self._groups[group].metadata, state
+            earlier, self._groups[group] = self._groups[group], state
+            before = earlier.metadata
             if before.generation != state.metadata.generation:
                 failpoints.hit("snapshot.after_flip")
-                self._generations.retire(group, before.generation)
+                is_empty = earlier.last_index == INITIAL_INDEX
+                self._generations.retire(group, before.generation, is_empty=is_empty)
             elif before is not state.metadata and before.base != state.metadata.base:
                 failpoints.hit("compaction.after")
         return sequence
@@ -476,6 +478,31 @@ class Store:
         on a worker thread. Raises DiskError or NoSpaceError.
         """
         return self._backend.collect_garbage(share)
+
+    def measure_garbage_ratio(self) -> float:
+        """Return the fraction of the blob files that is known to belong to deleted bodies."""
+        names = "rocksdb.live-blob-file-garbage-size", "rocksdb.live-blob-file-size"
+        statistics = self.statistics(names)
+        garbage_bytes, total_bytes = (statistics.get(each, {}).get(keys.BODY, 0) for each in names)
+        return garbage_bytes / max(1, total_bytes)
+
+    def list_dropped(self) -> list[bytes]:
+        """Return the markers of the deleted generations whose disk space is not reclaimed yet."""
+        return [key for key, _ in self._backend.scan(keys.META, *keys.DROPPED_GENERATIONS)]
+
+    def compact_dropped(self, marker: bytes) -> None:
+        """Remove the rows of deleted generations from the tables, which makes their bodies garbage.
+
+        Make the call on a worker thread. Raises DiskError or NoSpaceError.
+        """
+        compact_dropped(self._backend, marker)
+
+    def forget_dropped(self, markers: Iterable[bytes]) -> None:
+        """Record that the disk space of deleted generations has been reclaimed."""
+        batch = self._backend.batch()
+        for marker in markers:
+            batch.delete(keys.META, marker)
+        self._write(batch)
 
     def flush_memtables(self) -> None:
         """Write the memtables to tables, which frees the write-ahead log and the bodies in it.

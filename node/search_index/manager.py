@@ -284,6 +284,8 @@ class SearchIndex:
             removed = self._shards.pop(group)
             removed.stop_listening()
             removed.cancel_timers()
+            # This reference cycle would keep the replica's view, and thus its rows on the disk.
+            removed.stop_listening = lambda: None
             removed.file.delete()
         for group, replica in replicas.items():
             shard = self._shards.get(group) or self._add_shard(group)

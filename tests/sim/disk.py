@@ -339,6 +339,9 @@ class MemoryBackend:
         """Return False, because deleted rows take no space in memory."""
         return False
 
+    def compact_range(self, family: str, start: bytes, end: bytes) -> None:
+        """Do nothing, because deleted rows take no space in memory."""
+
     def compact(self) -> None:
         """Do nothing, because deleted rows take no space in memory."""
 

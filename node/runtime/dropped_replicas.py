@@ -1,0 +1,58 @@
+"""Returns the disk space of removed and replaced replicas to the file system.
+
+Deleting a replica only writes range tombstones, and its bodies share their blob files with those of
+the other replicas. The hourly garbage collection would leave them there, because a rebalance rarely
+moves a third of a node's data. Markers in the store let the work continue after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+
+from mailraft.node.common.timer import Sleep
+from mailraft.node.engine.errors import CorruptionError, DiskError
+from mailraft.node.engine.store import Store
+
+log = logging.getLogger(__name__)
+
+POLL_S, RETRY_S = 10.0, 600.0
+# At this fraction of garbage, freeing one more byte would require copying nineteen.
+GARBAGE_RATIO_AFTER_REMOVAL = 0.05
+
+
+async def reclaim_dropped_replicas(store: Store, sleep: Sleep) -> None:
+    """Reclaim disk space whenever the data of a replica was deleted. Runs until cancelled."""
+    is_complete = True
+    while True:
+        await sleep(POLL_S if is_complete else RETRY_S)
+        try:
+            is_complete = await reclaim_once(store)
+        except (CorruptionError, DiskError) as error:
+            is_complete = False
+            log.warning("cannot reclaim the disk space of removed replicas now: %s", error)
+
+
+async def reclaim_once(store: Store) -> bool:
+    """Reclaim the disk space of all deleted generations, and return whether that succeeded.
+
+    Garbage collection pauses while a checkpoint shares the files or the disk lacks working space.
+    """
+    store.drop_retired()  # An idle node runs no Raft step, which would do this.
+    markers = store.list_dropped()
+    if not markers:
+        return True
+    await asyncio.to_thread(store.flush_memtables)  # The write-ahead log holds bodies too.
+    for marker in markers:
+        await asyncio.to_thread(store.compact_dropped, marker)
+    while True:
+        start_s = time.monotonic()
+        if not await asyncio.to_thread(store.collect_garbage, GARBAGE_RATIO_AFTER_REMOVAL):
+            break
+        await asyncio.sleep(time.monotonic() - start_s)  # Leave half of the disk's time to mail.
+    if store.measure_garbage_ratio() > GARBAGE_RATIO_AFTER_REMOVAL:
+        return False
+    store.forget_dropped(markers)
+    log.info("reclaimed the disk space of removed or replaced replicas")
+    return True
