@@ -89,7 +89,7 @@ from mailraft.node.repair.copies import KeptCopies
 from mailraft.node.repair.pack_scrub import PackScrub
 from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 from mailraft.node.repair.repairs import RepairManager
-from mailraft.node.repair.scrub import BYTES_PER_S, Scrub
+from mailraft.node.repair.scrub import Scrub
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.dropped_replicas import reclaim_dropped_replicas
 from mailraft.node.runtime.hosting import ReplicaManager
@@ -151,7 +151,7 @@ class NodeOptions:
     # The key that pseudonymizes account ids, the same one that the log of this process uses.
     account_key: bytes = field(default_factory=lambda: secrets.token_bytes(32))
     page_cache_bytes: int = pages.CACHE_BYTES_DEFAULT  # 0 disables the cache.
-    scrub_bytes_per_s: int = BYTES_PER_S  # 0 disables automatic scrub passes.
+    scrub_bytes_per_s: int | None = None  # None adapts the rate, and 0 disables automatic passes.
     connections_max: int = CONNECTIONS_MAX  # Further connections are closed.
     caller_limits: CallerLimits = CallerLimits()  # noqa: RUF009  # immutable
     search_index: bool = True

@@ -16,7 +16,7 @@ from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.repair.repairs import RepairCounters
-from mailraft.node.repair.scrub import ScrubState
+from mailraft.node.repair.scrub_progress import ScrubState
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.router.aio.batching import BatchCounts
 from mailraft.router.aio.collector import DispatchCollector
@@ -57,7 +57,7 @@ def build_registries() -> list[CollectorRegistry]:
     store = SimpleNamespace(statistics=lambda _: {}, disk_usage=lambda: DiskUsage(0, 0))
     runtime: Any = SimpleNamespace(host=None, store=store, replicas={})
     space, lag = cast("Any", SimpleNamespace(full=False)), LoopLag()
-    scrub: Any = SimpleNamespace(state=ScrubState(), running=False)
+    scrub: Any = SimpleNamespace(state=ScrubState(), running=False, overdue_s=0)
     repairs: Any = SimpleNamespace(
         counters=RepairCounters(),
         list_waiting_groups=list,

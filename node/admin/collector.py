@@ -245,6 +245,11 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily(
             "mailraft_scrub_running", "1 while a scrub pass is running.", int(self._scrub.running)
         )
+        yield GaugeMetricFamily(
+            "mailraft_scrub_overdue_seconds",
+            "Time by which the current scrub pass has exceeded its period of one day.",
+            self._scrub.overdue_s,
+        )
         yield CounterMetricFamily(
             "mailraft_scrub_errors", "Errors that scrubs have found on this node.", state.errors
         )

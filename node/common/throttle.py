@@ -69,8 +69,11 @@ class Throttle:
 
     def __init__(self, lag_ms: Callable[[], float], bytes_per_s: int = 0) -> None:
         self._lag_ms = lag_ms
-        self._bytes_per_s = min(bytes_per_s or BYTES_PER_S, BYTES_PER_S)
         self._resume_at_s = 0.0
+        self.set_rate(bytes_per_s)
+
+    def set_rate(self, bytes_per_s: int) -> None:
+        self._bytes_per_s = min(bytes_per_s or BYTES_PER_S, BYTES_PER_S)
 
     async def pace(self, size_bytes: int, rows: int = 0, rows_per_s: int = 1) -> None:
         """Sleep as long as `size_bytes` or `rows` take at the current rate, whichever is longer."""

@@ -6,21 +6,17 @@ verified with their own checksums, and state rows with RocksDB's block checksums
 the state with that of the peers runs separately and continuously (see peers/digests.py).
 The leader of a shard also checks its packs in cold storage (see pack_scrub.py).
 
-The progress of a pass is saved in the data directory, so that it resumes after a restart.
+A pass resumes after a restart (see scrub_progress.py), and reads fast enough to end within a day.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import closing
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
-
-import google_crc32c
 
 from mailraft.node.common.interfaces import GroupId, LogCorruptError
 from mailraft.node.common.throttle import Throttle
@@ -34,20 +30,25 @@ from mailraft.node.engine.errors import (
 from mailraft.node.engine.files.scrub_files import (
     NEVER_READ,
     FileCheck,
-    FileFingerprint,
     list_files,
 )
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import DATABASE_DIRECTORY, Store
 from mailraft.node.repair.rebuild import SCRUB_FILE
+from mailraft.node.repair.scrub_progress import ScrubPosition, load, load_position, save
 from mailraft.wire import bodies
 
 log = logging.getLogger(__name__)
 
-BYTES_PER_S = 8 * 1024 * 1024
+BYTES_PER_S = 8 * 1024 * 1024  # The lowest rate that a pass chooses by itself.
 ROWS_PER_S = 50_000
 # The interval between the starts of two passes, and the delay of the first pass after startup.
 PASS_INTERVAL_S = 24 * 3600.0
 FIRST_PASS_DELAY_S = 60.0
+# A pass aims to end after this time, which leaves a margin for restarts and busy hours. A late pass
+# spreads its remaining work over the shorter time.
+PASS_TARGET_S, LATE_TARGET_S = 20 * 3600.0, 3600.0
+# A pass reads each byte once in its file and once more, decompressed, in its row.
+READ_FACTOR = 2.5
 # The limits of one read step. An iterator pins the files that it reads, so each one is short-lived.
 STEP_BYTES, STEP_ROWS = 256 * 1024, 500
 # A file that fails its check is checked again after this delay, because it may have been read
@@ -58,24 +59,6 @@ SAVE_EVERY_S = 60.0
 DamageCallback = Callable[[GroupId, str], Awaitable[None]]
 
 
-@dataclass(slots=True)
-class ScrubState:
-    """The progress and history of the scrub, saved across restarts.
-
-    Times are milliseconds since the Unix epoch. The field names are JSON keys on disk.
-    """
-
-    begun_ms: int = 0
-    completed_ms: int = 0  # The end of the last complete pass, or 0 if there was none.
-    completed_bytes: int = 0  # The bytes read by the last complete pass.
-    read_bytes: int = 0  # The bytes read by the pass in progress.
-    passes: int = 0  # The number of completed passes.
-    errors: int = 0  # The errors found since the data directory was created.
-    # The pass has checked all groups below this one; -1 means that it has not finished the files.
-    group: int = -1
-    files: dict[str, FileFingerprint] = field(default_factory=dict)
-
-
 class Scrub:
     """Runs the periodic and on-demand scrub passes of a node, until `run` is cancelled."""
 
@@ -84,7 +67,7 @@ class Scrub:
         directory: Path,
         store: Store,
         *,
-        bytes_per_s: int,
+        bytes_per_s: int | None,
         lag_ms: Callable[[], float],
         file_damaged: Callable[[FileDamagedError], None],
         replica_damaged: DamageCallback,
@@ -94,13 +77,15 @@ class Scrub:
     ) -> None:
         """Create the scrubber, and load its saved progress.
 
-        A `bytes_per_s` of 0 disables automatic passes. `lag_ms` returns the event loop lag.
+        A `bytes_per_s` of 0 disables automatic passes, and None adapts the rate to the store.
+        `lag_ms` returns the event loop lag.
         `stopped` returns the groups whose replicas have stopped, which are checked immediately.
         `rewriters` maps additional files to check to the functions that rewrite them from memory.
         `check_packs` checks a shard's cold storage, and returns the number of new errors.
         """
         self._directory, self._store = directory, store
-        self._automatic = bytes_per_s > 0
+        self._automatic, self._adapts_rate = bytes_per_s != 0, bytes_per_s is None
+        self._expected_bytes = 0
         self._throttle = Throttle(lag_ms, bytes_per_s or BYTES_PER_S)
         self._file_damaged, self._replica_damaged = file_damaged, replica_damaged
         self._stopped, self._checked_stopped = stopped, set[GroupId]()
@@ -110,10 +95,19 @@ class Scrub:
         self._saved_s = time.monotonic()
         self.running = False
         self.state = load(directory / SCRUB_FILE)
+        self._position = load_position(directory, self.state)
+
+    @property
+    def overdue_s(self) -> float:
+        """The time since the next automatic pass should have begun, or 0 if it is not due yet."""
+        if not (self._automatic and self.state.begun_ms):
+            return 0.0
+        return max(0.0, self._measure_elapsed_s() - PASS_INTERVAL_S)
 
     def begin(self) -> None:
-        """Request a scrub pass now, unless one is already in progress."""
+        """Request a complete scrub pass now, unless one is already running."""
         if not self.running:
+            self.state.group, self._position = -1, ScrubPosition()
             self._is_requested = True
             end_sleep(self._sleeping)
 
@@ -135,21 +129,28 @@ class Scrub:
         state = self.state
         self.running = True
         try:
-            if state.group < 0:
+            if not self._position.begun_ms:
                 state.begun_ms, state.read_bytes = _wall_ms(), 0
+                self._position = ScrubPosition(state.begun_ms)
+            stored_bytes = await asyncio.to_thread(self._store.approximate_bytes)
+            self._expected_bytes = max(int(READ_FACTOR * stored_bytes), state.completed_bytes)
+            if state.group < 0:
                 await self._check_files()
                 state.group = 0
             for group in sorted(each for each, _ in self._store.groups() if each >= state.group):
                 await self._check_stopped()
-                await self.check_replica(group)
+                if self._position.group != group:
+                    self._position = ScrubPosition(state.begun_ms, group=group)
+                await self.check_replica(group, self._position)
                 if self._check_packs is not None:
                     lost_packs = await self._check_packs(group)
                     state.errors += lost_packs
                 state.group = group + 1
-                self._save()
+                await self._save()
             state.completed_ms, state.completed_bytes = _wall_ms(), state.read_bytes
             state.group, state.passes = -1, state.passes + 1
-            self._save(now=True)
+            self._position = ScrubPosition()
+            await self._save(now=True)
             log.info("scrubbed %d MiB", state.completed_bytes >> 20)
         except StoreClosedError:
             return  # The node is shutting down.
@@ -159,24 +160,33 @@ class Scrub:
     # ---- files -----------------------------------------------------------------------------------
 
     async def _check_files(self) -> None:
-        state = self.state
-        fingerprints: dict[str, FileFingerprint] = {}
-        has_new_tables = False
-        for path in [*await asyncio.to_thread(list_files, self._directory), *self._rewriters]:
+        state, position = self.state, self._position
+        database = self._directory / DATABASE_DIRECTORY
+        for path in await asyncio.to_thread(self._list_unchecked_files):
             await self._check_stopped()
             check = await self._check_file(path)
             if check.problem:
                 await asyncio.sleep(RECHECK_DELAY_S)
                 check = await self._check_file(path)
             if check.problem and path.exists():
-                self._on_file_damage(path, check.problem)
-            has_new_tables |= path.suffix == ".sst" and path.name not in state.files
-            if check.fingerprint is not None:
-                fingerprints[path.name] = check.fingerprint
-            self._save()
-        state.files = fingerprints
-        if has_new_tables:
+                await self._on_file_damage(path, check.problem)
+            position.has_new_tables |= path.suffix == ".sst" and path.name not in state.files
+            if check.fingerprint is None:
+                state.files.pop(path.name, None)
+            else:
+                state.files[path.name] = check.fingerprint
+            if path.parent == database and not check.problem:
+                position.file = path.name
+            await self._save()
+        if position.has_new_tables:
             await self._evict_cached_blocks()
+
+    def _list_unchecked_files(self) -> list[Path]:
+        """Return the files that this pass has yet to check, and forget those that were deleted."""
+        paths, known = [*list_files(self._directory), *self._rewriters], self.state.files
+        self.state.files = {each.name: known[each.name] for each in paths if each.name in known}
+        database, after = self._directory / DATABASE_DIRECTORY, self._position.file
+        return [each for each in paths if each.parent != database or each.name > after]
 
     async def _evict_cached_blocks(self) -> None:
         """Make RocksDB read and verify each block again when the rows are checked.
@@ -192,13 +202,12 @@ class Scrub:
         check = FileCheck(path, self.state.files.get(path.name))
         steps = check.steps()
         while (size_bytes := await asyncio.to_thread(next, steps, None)) is not None:
-            self.state.read_bytes += size_bytes
-            await self._throttle.pace(size_bytes)
+            await self._pace(size_bytes)
         return check
 
-    def _on_file_damage(self, path: Path, problem: str) -> None:
+    async def _on_file_damage(self, path: Path, problem: str) -> None:
         self.state.errors += 1
-        self._save(now=True)
+        await self._save(now=True)
         if path in self._rewriters:
             log.error("%s: %s. The file will be rewritten", path, problem)
             self._rewriters[path]()
@@ -216,14 +225,18 @@ class Scrub:
 
     # ---- rows ------------------------------------------------------------------------------------
 
-    async def check_replica(self, group: GroupId) -> None:
-        """Verify all rows of one replica, and stop at the first damaged row to report it."""
+    async def check_replica(self, group: GroupId, position: ScrubPosition | None = None) -> None:
+        """Verify the rows of one replica, and stop at the first damaged row to report it.
+
+        With a `position`, the check begins there and advances it.
+        """
         try:
             if self._store.is_quarantined(group):
                 return
-            async for rows, size_bytes in self._check_rows(group):
-                self.state.read_bytes += size_bytes
-                await self._throttle.pace(size_bytes, rows, ROWS_PER_S)
+            async for rows, size_bytes in self._check_rows(group, position or ScrubPosition()):
+                await self._pace(size_bytes, rows)
+                if position is not None:
+                    await self._save()
         except FileDamagedError:
             self.state.errors += 1  # The store has already reported the damaged file.
         except (LogCorruptError, CorruptionError, bodies.BodyCorruptError) as error:
@@ -232,19 +245,21 @@ class Scrub:
         except UnknownGroupError:
             return  # The replica was moved away in the meantime.
 
-    async def _check_rows(self, group: GroupId) -> AsyncIterator[tuple[int, int]]:
+    async def _check_rows(
+        self, group: GroupId, position: ScrubPosition
+    ) -> AsyncIterator[tuple[int, int]]:
         """Verify a replica's log, bodies and state in steps, yielding the rows and bytes of
         each.
         """
         for step in self._check_log(group):
             yield step
-        for read in (self._check_bodies, self._check_state):
-            after = b""
-            while True:
-                rows, size_bytes, after = read(group, after)
-                yield rows, size_bytes
-                if not after:
-                    break
+        sections = self._check_bodies, self._check_state
+        while position.section < len(sections):
+            rows, size_bytes, last = sections[position.section](group, bytes.fromhex(position.key))
+            position.key = last.hex()
+            if not last:
+                position.section += 1
+            yield rows, size_bytes
 
     def _check_log(self, group: GroupId) -> Iterator[tuple[int, int]]:
         index = 0
@@ -285,21 +300,30 @@ class Scrub:
     # ---- scheduling and saving -------------------------------------------------------------------
 
     def _is_due(self) -> bool:
-        since_start_s = (_wall_ms() - self.state.begun_ms) / 1000
-        return self.state.group >= 0 or not 0 <= since_start_s < PASS_INTERVAL_S
+        return bool(self._position.begun_ms) or not 0 <= self._measure_elapsed_s() < PASS_INTERVAL_S
 
-    def _save(self, *, now: bool = False) -> None:
-        """Save the scrub's progress without fsync; losing it only repeats some checks."""
-        if not now and time.monotonic() - self._saved_s < SAVE_EVERY_S:
-            return
-        self._saved_s = time.monotonic()
-        text = json.dumps(asdict(self.state))
-        temporary = self._directory / f"{SCRUB_FILE}.new"
-        try:
-            temporary.write_text(f"{text}\n{_checksum(text)}\n", encoding="ascii")
-            temporary.replace(self._directory / SCRUB_FILE)
-        except OSError as error:
-            log.warning("cannot save the progress of the scrub: %s", error.strerror)
+    def _measure_elapsed_s(self) -> float:
+        return (_wall_ms() - self.state.begun_ms) / 1000
+
+    async def _pace(self, size_bytes: int, rows: int = 0) -> None:
+        state = self.state
+        state.read_bytes += size_bytes
+        if self._adapts_rate and self.running:
+            rate = choose_rate(self._expected_bytes, state.read_bytes, self._measure_elapsed_s())
+            self._throttle.set_rate(rate)
+        await self._throttle.pace(size_bytes, rows, ROWS_PER_S)
+
+    async def _save(self, *, now: bool = False) -> None:
+        if now or time.monotonic() - self._saved_s >= SAVE_EVERY_S:
+            await asyncio.to_thread(save, self._directory, self.state, self._position)
+            self._saved_s = time.monotonic()
+
+
+def choose_rate(expected_bytes: int, read_bytes: int, elapsed_s: float) -> int:
+    """Return the rate in bytes per second at which a pass ends in time."""
+    # The size is an estimate, so a pass that has nearly reached it must not slow down.
+    remaining_bytes = max(expected_bytes - read_bytes, read_bytes // 20)
+    return max(BYTES_PER_S, int(remaining_bytes / max(PASS_TARGET_S - elapsed_s, LATE_TARGET_S)))
 
 
 def _step(read: Iterator[tuple[bytes, int]]) -> tuple[int, int, bytes]:
@@ -313,27 +337,6 @@ def _step(read: Iterator[tuple[bytes, int]]) -> tuple[int, int, bytes]:
         if rows >= STEP_ROWS or size_bytes >= STEP_BYTES:
             return rows, size_bytes, key
     return rows, size_bytes, b""
-
-
-def load(path: Path) -> ScrubState:
-    """Load the saved scrub state, or return a new one if the file is missing or damaged."""
-    try:
-        text, checksum = path.read_text("ascii").splitlines()
-        if checksum != _checksum(text):
-            raise ValueError("its checksum does not match")
-        fields: Mapping[str, object] = json.loads(text)
-        state = ScrubState(**fields)  # type: ignore[arg-type]
-        state.files = {name: FileFingerprint(**values) for name, values in state.files.items()}  # type: ignore[arg-type]
-    except FileNotFoundError:
-        return ScrubState()
-    except (OSError, ValueError, TypeError, AttributeError) as error:
-        log.warning("ignoring %s, so the scrub starts from the beginning: %s", path, error)
-        return ScrubState()
-    return state
-
-
-def _checksum(text: str) -> str:
-    return f"{google_crc32c.value(text.encode()):08x}"
 
 
 def _wall_ms() -> int:

@@ -108,9 +108,10 @@ class NodeSettings(ServerSettings):
 
     The smaller of this value and `disk_reserve_bytes` applies.
     """
-    scrub_bytes_per_s: Size = Field(default=8 * MIB, ge=0)
+    scrub_bytes_per_s: Size | None = Field(default=None, ge=0)
     """Read rate of the daily scrub, which checks all stored data for damage, in bytes per second.
 
+    By default, the node chooses a rate from 8 to 64 MiB/s at which a pass ends within a day.
     With 0, the node scrubs only on request (`mailraft check repair`).
     """
     search_index: bool = True

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -27,7 +29,8 @@ from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.store import Store
 from mailraft.node.repair import scrub as scrubbing
 from mailraft.node.repair.rebuild import SCRUB_FILE
-from mailraft.node.repair.scrub import Scrub, load
+from mailraft.node.repair.scrub import Scrub
+from mailraft.node.repair.scrub_progress import POSITION_FILE, ScrubPosition, load
 from mailraft.wire import bodies
 
 ENTRIES = 40
@@ -51,12 +54,12 @@ class ScrubFixture:
                 family.flush()
         self.scrub = self.make_scrub()
 
-    def make_scrub(self) -> Scrub:
+    def make_scrub(self, bytes_per_s: int | None = 1 << 40) -> Scrub:
         """Return a new scrubber for the same store, as a restart would create it."""
         return Scrub(
             self.directory,
             self.store,
-            bytes_per_s=1 << 40,
+            bytes_per_s=bytes_per_s,
             lag_ms=lambda: 0.0,
             file_damaged=self._file,
             replica_damaged=self._replica,
@@ -222,7 +225,7 @@ async def test_a_replica_that_stops_itself_does_not_wait_for_a_pass(
     """A replica that stops during a pass is checked at once, because its repair depends on that."""
     checked: list[GroupId] = []
 
-    async def look_through(group: GroupId) -> None:
+    async def look_through(group: GroupId, _position: ScrubPosition | None = None) -> None:
         checked.append(group)
         fixture.stopped = [OTHER]
 
@@ -240,12 +243,12 @@ async def test_an_interrupted_pass_resumes(
     checked: list[GroupId] = []
     look_through = Scrub.check_replica
 
-    async def cut_off(self: Scrub, group: GroupId) -> None:
+    async def cut_off(self: Scrub, group: GroupId, position: ScrubPosition) -> None:
         if group == OTHER and not checked.count(OTHER):
             checked.append(OTHER)
             raise asyncio.CancelledError
         checked.append(group)
-        await look_through(self, group)
+        await look_through(self, group, position)
 
     monkeypatch.setattr(Scrub, "check_replica", cut_off)
     monkeypatch.setattr(scrubbing, "SAVE_EVERY_S", 0.0)
@@ -258,6 +261,91 @@ async def test_an_interrupted_pass_resumes(
     assert checked == [GROUP, OTHER, OTHER]
     assert again.state.completed_ms
     assert not again._is_due()
+
+
+async def test_a_pass_ends_although_the_node_keeps_restarting(
+    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A pass continues at its file or row, skips nothing, and keeps the time of its start."""
+    monkeypatch.setattr(scrubbing, "SAVE_EVERY_S", 0.0)
+    monkeypatch.setattr(scrubbing, "STEP_ROWS", 10)
+    verified: list[bytes] = []
+    monkeypatch.setattr(
+        scrubbing,
+        "bodies",
+        SimpleNamespace(verify=verified.append, BodyCorruptError=bodies.BodyCorruptError),
+    )
+    saves, save, starts = itertools.count(1), Scrub._save, set()
+
+    async def save_and_stop(self: Scrub, *, now: bool = False) -> None:
+        await save(self, now=now)
+        if not next(saves) % 4:
+            raise asyncio.CancelledError
+
+    monkeypatch.setattr(Scrub, "_save", save_and_stop)
+    for _ in range(30):
+        if (scrub := fixture.make_scrub())._is_due():
+            with contextlib.suppress(asyncio.CancelledError):
+                await scrub.run_pass()
+            starts.add(scrub.state.begun_ms)
+    assert (scrub.state.passes, len(starts)) == (1, 1)
+    assert verified == [body for group in (GROUP, OTHER) for _, body in fixture.store.bodies(group)]
+    assert {each.name for each in fixture.directory.glob("db/*.sst")} <= scrub.state.files.keys()
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_an_unusable_position_skips_nothing(fixture: ScrubFixture, is_damaged: bool) -> None:
+    """A position is ignored if it is damaged, or belongs to another pass as after a downgrade."""
+    await fixture.scrub.run_pass()
+    state = fixture.scrub.state
+    state.completed_ms = 0
+    position = ScrubPosition(state.begun_ms if is_damaged else 1, file="z")
+    scrubbing.save(fixture.directory, state, position)
+    if is_damaged:
+        fixture.flip(POSITION_FILE)
+    name = fixture.flip("db/*.blob")
+    await fixture.make_scrub().run_pass()
+    assert f"{name}: its contents have changed" in fixture.files[0]
+
+
+@pytest.mark.parametrize("error", [0.5, 1.0, 1.1])
+def test_a_large_pass_is_spread_over_its_period(error: float) -> None:
+    """A pass ends within a day, although its size is misjudged and its reads take time too."""
+    expected_bytes, read_bytes, elapsed_s = 2 << 40, 0, 0
+    while read_bytes < error * expected_bytes:
+        rate = scrubbing.choose_rate(expected_bytes, read_bytes, elapsed_s)
+        read_bytes, elapsed_s = read_bytes + 50 * min(rate, 64 << 20), elapsed_s + 60
+    assert scrubbing.PASS_INTERVAL_S / 3 < elapsed_s < scrubbing.PASS_INTERVAL_S
+
+
+@pytest.mark.parametrize(
+    ("setting", "stored_bytes", "mib_per_s"),
+    [(None, 1, 8), (None, 1 << 40, 36), (9 << 20, 1 << 40, 9)],
+)
+async def test_the_rate_follows_the_store_unless_it_is_set(
+    fixture: ScrubFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    setting: int | None,
+    stored_bytes: int,
+    mib_per_s: int,
+) -> None:
+    """A large store is read faster, but never faster than the operator has allowed."""
+    monkeypatch.setattr(fixture.store, "approximate_bytes", lambda: stored_bytes)
+    scrub = fixture.make_scrub(setting)
+    await scrub.run_pass()
+    assert scrub._throttle._bytes_per_s >> 20 == mib_per_s
+
+
+async def test_a_late_pass_is_reported(
+    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The scrub is overdue a day after its pass began, unless automatic passes are disabled."""
+    assert fixture.scrub.overdue_s == 0
+    await fixture.scrub.run_pass()
+    assert fixture.scrub.overdue_s == 0
+    monkeypatch.setattr(scrubbing, "_wall_ms", lambda: fixture.scrub.state.begun_ms + 25 * 3600_000)
+    assert fixture.make_scrub().overdue_s == 3600
+    assert fixture.make_scrub(0).overdue_s == 0
 
 
 async def test_a_damaged_progress_file_is_ignored(fixture: ScrubFixture) -> None:
