@@ -389,7 +389,11 @@ class NodeServer:
         self._start_task(self.table_saver.run(), "query index")
         self._start_task(cold.monitor.run(sleep), "cold storage monitor")
         housekeeper = Housekeeper(
-            self._replicas_to_maintain, now_s=self.now_s, stamp_ms=self.stamp_ms, settle=self.settle
+            self._replicas_to_maintain,
+            now_s=self.now_s,
+            stamp_ms=self.stamp_ms,
+            settle=self.settle,
+            feature_level=lambda: self.cluster.feature_level,
         )
         self._start_task(housekeeper.run(sleep), "housekeeper")
         self._start_task(self._derive_again.run(sleep), "derive again")

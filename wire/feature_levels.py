@@ -62,6 +62,8 @@ COLD_CLAIMS = 5
 IGNORE_QUOTA = 5
 # The append that fills an account can exceed its quota by a given amount.
 QUOTA_GRACE = 5
+# A busy shard resets its count of request ids instead of rejecting writes.
+REQUEST_COUNT_RESET = 5
 # The name of a deleted mailbox is kept during its undelete window.
 MAILBOX_TOMBSTONES = 5
 # One entry of the queue can hold a redirect to several addresses.
@@ -144,6 +146,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.Append.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Append.quota_grace_bytes": QUOTA_GRACE,
         "mailraft.internal.v1.BeginUpload.ignore_quota": IGNORE_QUOTA,
+        "mailraft.internal.v1.Command.reset_request_count": REQUEST_COUNT_RESET,
         "mailraft.internal.v1.Command.cold": COLD_STORAGE,
         "mailraft.internal.v1.Reply.cold": COLD_STORAGE,
         "mailraft.internal.v1.ColdBodyRecord": COLD_STORAGE,

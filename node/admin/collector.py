@@ -7,6 +7,7 @@ by the RocksDB column families.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -15,6 +16,8 @@ from prometheus_client.registry import Collector
 from mailraft.node.common.interfaces import get_node_number
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.disk_space import DiskSpace
+from mailraft.node.engine.errors import EngineError
+from mailraft.node.mailstore import shard_clock
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
@@ -100,6 +103,7 @@ class NodeCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from self._collect_shards()
         yield from self._collect_witnesses()
+        yield from self._collect_request_ids()
         yield from self._collect_snapshots()
         yield from self._collect_disk()
         yield from self._collect_repairs()
@@ -177,6 +181,17 @@ class NodeCollector(Collector):
                 base_index, last_index = self._runtime.store.log_range(group)
                 retained.add_metric([str(group)], last_index - base_index)
         yield retained
+
+    def _collect_request_ids(self) -> Iterator[Metric]:
+        counted = _shard_gauge(
+            "request_ids",
+            "Reported by the leader: request ids that count towards the limit of 50 million.",
+        )
+        for group, replica in self._runtime.replicas.items():
+            if replica.leadership.leading and not replica.stopped:
+                with suppress(EngineError):  # A failing disk must not hide the other metrics.
+                    counted.add_metric([str(group)], shard_clock.read_request_count(replica.view))
+        yield counted
 
     def _collect_snapshots(self) -> Iterator[Metric]:
         sent = self._snapshots

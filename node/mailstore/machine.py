@@ -227,5 +227,6 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "derive_again": derivation.replace,
     "record_login": logins.record_login,
     "cold": cold.apply,
+    "reset_request_count": shard_clock.reset_request_count,
 }
 _ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

@@ -7,12 +7,12 @@ so the id itself shows whether its reply can still be stored.
 
 from __future__ import annotations
 
-from mailraft.internal.v1 import record_pb2
+from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
-from mailraft.node.mailstore.transaction import Transaction
+from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
 
 
@@ -89,6 +89,34 @@ def check_capacity(txn: Transaction, request_id: bytes) -> None:
             error_pb2.ERROR_REASON_OVERLOADED,
             "the shard's table of recent request ids is full; retry later",
         )
+
+
+def read_request_count(view: View) -> int:
+    """Return the number of stored request ids that count towards the shard's limit."""
+    return record_pb2.ClockRecord.FromString(view.get(keys.SHARD_CLOCK) or b"").request_count
+
+
+def is_reset_due(view: View) -> bool:
+    """Return whether the count of request ids should be reset, long before it rejects a write."""
+    return 2 * read_request_count(view) >= rules.REQUESTS_PER_SHARD_MAX
+
+
+def reset_request_count(
+    context: CommandContext, _command: command_pb2.Command
+) -> command_pb2.Reply:
+    """Stop counting the stored request ids towards the limit, without removing any of them.
+
+    The limit is part of the log format (docs/decisions/0003). Resetting the count lifts it without
+    changing how any other command is applied. The ids still expire, because that depends only on
+    their time.
+    """
+    txn = context.txn
+    clock = txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord)
+    end = (clock.clock_ms + rules.REQUEST_ID_FUTURE_MS) // rules.REQUEST_BUCKET_MS + 1
+    for key, _ in txn.scan(keys.request_count(clock.oldest_bucket), keys.request_count(end)):
+        txn.delete(key)
+    clock.request_count = 0
+    return command_pb2.Reply(format=rules.FORMAT, barrier=command_pb2.BarrierReply())
 
 
 def find_request_result(

@@ -2,7 +2,7 @@
 
 The tasks remove the remaining rows of deleted accounts and mailboxes, expunged messages whose
 undelete window has ended, messages past their retention time, old change records, expired
-documents, and unreferenced bodies.
+documents, and unreferenced bodies. A busy shard also has its count of request ids reset.
 
 Each round runs a few bounded steps per shard, one after another, so that a client command never
 waits for more than one step. A step that is lost, proposed twice, or proposed by a deposed leader
@@ -17,9 +17,10 @@ from collections.abc import Callable, Iterable
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.timer import Sleep
+from mailraft.node.mailstore import shard_clock
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 
 log = logging.getLogger(__name__)
 
@@ -44,9 +45,10 @@ class Housekeeper:
         now_s: Callable[[], float],
         stamp_ms: Callable[[], int],
         settle: Callable[[command_pb2.Command], None],
+        feature_level: Callable[[], int] = lambda: feature_levels.FIRST,
     ) -> None:
         self._replicas, self._now_s, self._stamp_ms = replicas, now_s, stamp_ms
-        self._settle = settle
+        self._settle, self._feature_level = settle, feature_level
 
     async def run(self, sleep: Sleep) -> None:
         while True:
@@ -67,16 +69,22 @@ class Housekeeper:
                     # The next task is looked up for each step, because the previous step may have
                     # changed it.
                     now_ms = self._stamp_ms()
-                    commands = task_queue.list_due_commands(replica.view, now_ms, 1)
-                    if not commands:
+                    command = self._find_next_command(replica, now_ms)
+                    if command is None:
                         return False
-                    commands[0].time_ms = now_ms
-                    if not await self._step(replica, commands[0]):
+                    command.time_ms = now_ms
+                    if not await self._step(replica, command):
                         return False
         except errors.MailraftError as error:
             log.info("shard %d: maintenance is postponed: %s", replica.group, error)
             return False
         return True
+
+    def _find_next_command(self, replica: Replica, now_ms: int) -> command_pb2.Command | None:
+        may_reset = self._feature_level() >= feature_levels.REQUEST_COUNT_RESET
+        if may_reset and shard_clock.is_reset_due(replica.view):
+            return command_pb2.Command(reset_request_count=command_pb2.ResetRequestCount())
+        return next(iter(task_queue.list_due_commands(replica.view, now_ms, 1)), None)
 
     async def _step(self, replica: Replica, command: command_pb2.Command) -> bool:
         self._settle(command)

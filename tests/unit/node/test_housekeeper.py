@@ -16,18 +16,27 @@ from tests.unit.node.services.test_node import (
     start_fake_node,
 )
 
+from mailraft.internal.v1 import command_pb2
+from mailraft.node.engine import keys
+from mailraft.node.mailstore import rules, shard_clock
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.runtime.housekeeper import STEPS_PER_ROUND_MAX, Housekeeper
 from mailraft.v1 import common_pb2, mailbox_pb2, message_pb2, message_service_pb2
-from mailraft.wire import tokens
+from mailraft.wire import feature_levels, tokens
 
 DAY_MS = 24 * 3600 * 1000
 
 
-def make_housekeeper(node: FakeNode, wall_ms: int = START_MS) -> Housekeeper:
+def make_housekeeper(
+    node: FakeNode, wall_ms: int = START_MS, level: int = feature_levels.LEVEL
+) -> Housekeeper:
     """Return a Housekeeper for a node whose wall clock is fixed at `wall_ms`."""
     return Housekeeper(
-        node.replicas, now_s=node.now_s, stamp_ms=lambda: wall_ms, settle=node.settle
+        node.replicas,
+        now_s=node.now_s,
+        stamp_ms=lambda: wall_ms,
+        settle=node.settle,
+        feature_level=lambda: level,
     )
 
 
@@ -52,6 +61,33 @@ async def test_a_large_mailbox_is_cleared_in_the_background() -> None:
         while await make_housekeeper(node).run_round():
             pass
         assert not task_queue.list_due_commands(view, START_MS, 9)
+
+
+async def test_a_busy_shard_never_reaches_the_limit_on_request_ids(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The count is reset once all nodes support that. Ids still identify retries, and expire."""
+    monkeypatch.setattr(rules, "REQUESTS_PER_SHARD_MAX", 6)
+    requests = [
+        mailbox_pb2.CreateMailboxRequest(
+            account_id=ALICE, request_id=request_id(), mailbox=mailbox_pb2.Mailbox(name=name)
+        )
+        for name in "abcdefghi"
+    ]
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        shard, created = node.shard_of(ALICE), []
+        for request in requests:
+            created.append((await calls.mailboxes.CreateMailbox(request)).mailbox)
+            await make_housekeeper(node, level=feature_levels.REQUEST_COUNT_RESET - 1).run_round()
+            assert shard_clock.read_request_count(shard.view) > 0
+            await make_housekeeper(node).run_round()
+        assert [(await calls.mailboxes.CreateMailbox(each)).mailbox for each in requests] == created
+        assert shard_clock.read_request_count(shard.view) == 1
+        later = command_pb2.Command(read_barrier={}, time_ms=START_MS + 8 * DAY_MS)
+        await node.replica_for_account(ALICE).propose(later, deadline_s=node.now_s() + 10)
+        assert shard_clock.read_request_count(shard.view) == 0
+        assert not list(shard.view.scan(keys.request_bucket(0), keys.SHARD_CLOCK))
 
 
 async def test_a_round_is_bounded() -> None:

@@ -153,6 +153,7 @@ class Command(_message.Message):
     WRITE_DOCUMENTS_FIELD_NUMBER: _builtins.int
     RECORD_LOGIN_FIELD_NUMBER: _builtins.int
     COLD_FIELD_NUMBER: _builtins.int
+    RESET_REQUEST_COUNT_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
     """The ordinal of the command's first body within the entry (`body_count` is the number of its
     bodies). Both are set when the entry is built, so that applying a command never requires the
@@ -236,6 +237,8 @@ class Command(_message.Message):
     def record_login(self) -> Global___RecordLogin: ...
     @_builtins.property
     def cold(self) -> _cold_pb2.ColdCommand: ...
+    @_builtins.property
+    def reset_request_count(self) -> Global___ResetRequestCount: ...
     def __init__(
         self,
         *,
@@ -273,12 +276,13 @@ class Command(_message.Message):
         write_documents: Global___WriteDocuments | None = ...,
         record_login: Global___RecordLogin | None = ...,
         cold: _cold_pb2.ColdCommand | None = ...,
+        reset_request_count: Global___ResetRequestCount | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "cold"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "cold", "reset_request_count"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -1674,6 +1678,25 @@ class ReadBarrier(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadBarrier: _TypeAlias = ReadBarrier  # noqa: Y015
+
+@_typing.final
+class ResetRequestCount(_message.Message):
+    """Stops counting the stored request IDs towards the shard's limit. They still identify retries, and
+    expire as usual.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResetRequestCount: _TypeAlias = ResetRequestCount  # noqa: Y015
 
 @_typing.final
 class Reply(_message.Message):

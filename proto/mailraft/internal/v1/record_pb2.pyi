@@ -641,7 +641,7 @@ class ClockRecord(_message.Message):
     oldest_bucket: _builtins.int
     """Request buckets below this number have been removed."""
     request_count: _builtins.int
-    """The total number of request records in all buckets."""
+    """The number of request records in all buckets, except those from before a ResetRequestCount."""
     def __init__(
         self,
         *,

@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 import fuzzing
 from apply_driver import ApplyDriver
+from driver_commands import build_proposal
 from mailbox_driver import (
     DAY_MS,
     START_MS,
@@ -309,3 +310,14 @@ def test_a_full_request_table():
         *(Deliver(b"mail", (CallRecipient("ann"),), request=request_id(n)) for n in (901, 902))
     )
     assert mail.account("ann").used_messages == 1
+
+
+def test_a_reset_of_the_request_count_between_deliveries():
+    """Both implementations count the same requests if a reset shares their log entry."""
+    mail = ApplyDriver()
+    mail.run(CreateAccount("ann"))
+    calls = [Deliver(b"mail", (CallRecipient("ann"),), request=request_id(n)) for n in (901, 902)]
+    first, second = (build_proposal(each, mail.now_ms, mail._uid_validity) for each in calls)
+    mail.propose(first, Proposal(pb.Command(reset_request_count={}), ()), second, first)
+    assert mail.account("ann").used_messages == 2
+    assert record_pb2.ClockRecord.FromString(mail.view.get(keys.SHARD_CLOCK)).request_count == 1
