@@ -27,7 +27,8 @@ from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
 
 # The timeout for reading one shard, which allows for the lowest plausible rate limit.
-READ_SHARD_S_MAX = 12 * 3600.0
+# Reading a large shard can take days, so it is the silence of a node that ends a read.
+READ_SHARD_S_MAX, READ_PACK_S_MAX = 30 * 24 * 3600.0, 3600.0
 READ_LOG_S_MAX = 120.0
 # The timeout between two responses, so that a hung node cannot stall the archive.
 READ_STEP_S_MAX = 6.0
@@ -68,7 +69,7 @@ class ShardRead:
         self.configuration_version = 0  # 0 if the node's release does not report it.
 
     async def begin(self) -> None:
-        first = await self._call.read()
+        first = await self._read()
         if not isinstance(first, pb.ReadShardResponse) or not first.HasField("begin"):
             raise await self._build_stream_error()
         begin = first.begin
@@ -83,7 +84,7 @@ class ShardRead:
         """
         count = row_count = checksum = 0
         while True:
-            response = await self._call.read()
+            response = await self._read()
             if not isinstance(response, pb.ReadShardResponse):
                 raise await self._build_stream_error()
             if response.HasField("end"):
@@ -108,6 +109,13 @@ class ShardRead:
 
     def cancel(self) -> None:
         self._call.cancel()
+
+    async def _read(self) -> object:
+        try:
+            async with asyncio.timeout(READ_PACK_S_MAX):
+                return await self._call.read()
+        except TimeoutError:
+            raise errors.UnavailableError(f"{self._name}: the node has stopped sending") from None
 
     async def _build_stream_error(self) -> errors.MailraftError:
         code, details = await self._call.code(), await self._call.details()

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, delivery
+from mailraft.cluster.backup import node_client
 from mailraft.cluster.backup.format import chunks
 from mailraft.cluster.backup.format.archive import ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.envelope import (
@@ -41,7 +44,7 @@ from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import Entry, EntryKind
 from mailraft.node.consensus.messages import entry_to_wire
-from mailraft.wire import bodies
+from mailraft.wire import bodies, errors
 from permissions import list_accessible_to_others
 
 DAY_MS = 24 * 3_600_000
@@ -451,3 +454,11 @@ def test_an_election_between_two_backups_is_not_damage(
     shard.archive(LogArchive(store, CLUSTER), after, shard.index, 2)
     shard.backup(store, "b-2", first)
     assert verify(store, CLUSTER).problems == []
+
+
+async def test_reading_a_shard_fails_if_its_node_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A backup does not wait until the distant deadline of the call for a node that hangs."""
+    monkeypatch.setattr(node_client, "READ_PACK_S_MAX", 0.0)
+    read = node_client.ShardRead(SimpleNamespace(read=asyncio.Event().wait), "shard 1")
+    with pytest.raises(errors.UnavailableError, match="stopped sending"):
+        await read.begin()
