@@ -190,6 +190,16 @@ class Store:
         """Stop deleting the bodies of a group until the store is closed, for replaying a backup."""
         self._state(group).keeps_bodies = True
 
+    def load_rows(self, group: GroupId, family: str, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        """Add rows of a backup to a group's state or bodies, bypassing its log and its digest.
+
+        This is only for the temporary store of a restore, and for keys that were never read.
+        """
+        batch, prefix = self._backend.batch(), self._state(group).state_prefix
+        for key, value in rows:
+            batch.put(family, prefix + key, value)
+        self._write(batch)
+
     def remove_group(self, group: GroupId) -> None:
         """Remove a group's replica, if there is one.
 

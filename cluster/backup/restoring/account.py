@@ -42,6 +42,21 @@ class AccountSnapshot:
         messages = (record_pb2.MessageRecord.FromString(value) for _, value in rows)
         return _filter_visible(messages, {each.mailbox for each in self.mailboxes})
 
+    def load(self) -> None:
+        """Load the account's rows and bodies, so that no later read waits for the backup store."""
+        if (partial := self.shard.partial) is not None:
+            partial.get(keys.SHARD_CLOCK)
+            partial.load_range(self._prefix, keys.prefix_end(self._prefix))
+            partial.load_bodies(self._iter_body_positions())
+
+    def _iter_body_positions(self) -> Iterator[tuple[int, int]]:
+        for message in self.iter_messages():
+            position = message.body.index, message.body.ordinal
+            blob = record_pb2.BlobRecord.FromString(
+                self.shard.view.get(keys.blob(*position)) or b""
+            )
+            yield from [(part.index, part.ordinal) for part in blob.parts] or [position]
+
     def read_message(self, number: int) -> record_pb2.MessageRecord:
         """Return the record of a message that exists in the snapshot."""
         row = self.shard.view.get(keys.message_record(self._prefix, number))

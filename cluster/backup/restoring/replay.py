@@ -20,6 +20,8 @@ from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup,
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups
+from mailraft.cluster.backup.restoring.partial_base import PartialBase
+from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
@@ -33,8 +35,16 @@ from mailraft.node.common.interfaces import (
     replica_id,
 )
 from mailraft.node.engine import keys
-from mailraft.node.engine.records import AppliedPosition
-from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotPack, SnapshotTotals
+from mailraft.node.engine.errors import DiskError
+from mailraft.node.engine.records import AppliedPosition, encode_applied
+from mailraft.node.engine.snapshot import (
+    STATE_FAMILY,
+    SnapshotDamagedError,
+    SnapshotPack,
+    SnapshotTotals,
+    build_pack,
+    encode_row,
+)
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
 
@@ -47,13 +57,14 @@ _SINGLE_VOTER = Configuration(1, (_REPLICA,))
 class RestoredShard:
     """A shard in a temporary engine, which can be read and advanced by applying log entries."""
 
-    def __init__(self, store: Store, group: int) -> None:
+    def __init__(self, store: Store, group: int, partial: PartialBase | None = None) -> None:
         self._store, self.group = store, group
+        self.partial = partial  # This is None if the whole base backup was loaded.
         self._machine = MailStateMachine()
 
     @property
     def view(self) -> View:
-        return self._store.view(self.group)
+        return self.partial or self._store.view(self.group)
 
     @property
     def clock_ms(self) -> int:
@@ -83,11 +94,15 @@ class RestoredShard:
                 return True
             try:
                 effects = self._machine.apply(view, entry).effects
+            except (ClusterError, DiskError, OSError):
+                raise  # Rows could not be loaded, which says nothing about the entry.
             except Exception as error:
                 raise DamagedBackupError(
                     f"shard {self.group}: entry {entry.index} cannot be applied to the "
                     "preceding state"
                 ) from error
+            if self.partial is not None:
+                self.partial.prepare_write(effects)
             # Write every kind of entry as a replica would, so that the digests match.
             applied = ApplyWrite(self.group, entry.index, entry.term, effects)
             # A recall reads the bodies of its own entry, so the entry is written first.
@@ -107,6 +122,7 @@ def reconstruct_shard(
     *,
     backup: str = "",
     before_history: int = 0,
+    on_demand: bool = False,
     scratch_directory: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> Iterator[RestoredShard]:
@@ -114,7 +130,7 @@ def reconstruct_shard(
 
     `backup` selects the base backup. A nonzero `before_history` instead reconstructs everything
     that was archived before the shard's forced recovery with that number. The temporary engine is
-    created in `scratch_directory`.
+    created in `scratch_directory`. See `load_shard` for `on_demand`.
 
     Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """
@@ -124,7 +140,12 @@ def reconstruct_shard(
     while True:
         log = LogAfterBackup(store, base, group, trust=trust)
         with load_shard(
-            store, base, group, scratch_directory=scratch_directory, on_progress=on_progress
+            store,
+            base,
+            group,
+            on_demand=on_demand,
+            scratch_directory=scratch_directory,
+            on_progress=on_progress,
         ) as restored:
             reached = restored.apply(log, at_ms)
             if settled or not log.is_doubtful:
@@ -172,32 +193,43 @@ def load_shard(
     base: BackupManifest,
     group: int,
     *,
+    on_demand: bool = False,
     scratch_directory: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
     on_pack: Callable[[SnapshotPack], None] = lambda _: None,
 ) -> Iterator[RestoredShard]:
     """Load a shard from a backup into a temporary engine for the duration of the block.
 
-    `on_pack` is called with each pack of rows before it is loaded. Raises DamagedBackupError or
-    NotStoredError.
+    `on_pack` is called with each pack of rows before it is loaded. With `on_demand`, rows are
+    instead loaded when they are used, and bodies only by `PartialBase.load_bodies`. Raises
+    DamagedBackupError or NotStoredError.
     """
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
     with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=scratch_directory) as name:
         engine = Store.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
         try:
-            yield _load(engine, store, shard, on_progress, on_pack)
+            if on_demand:
+                row = encode_row(keys.SHARD_RECORD, encode_applied(_get_applied(shard)))
+                _install(engine, shard, [build_pack(0, STATE_FAMILY, 1, row)], on_pack)
+                yield RestoredShard(engine, group, PartialBase(engine, store, shard, on_progress))
+            else:
+                _install(engine, shard, iter_packs(store, shard, on_progress), on_pack)
+                yield RestoredShard(engine, group)
         finally:
             engine.close()
 
 
-def _load(
+def _get_applied(base: ShardBackup) -> AppliedPosition:
+    return AppliedPosition(base.index, base.term, bytes.fromhex(base.digest))
+
+
+def _install(
     engine: Store,
-    store: BackupStore,
     base: ShardBackup,
-    on_progress: Callable[[int], None],
+    packs: Iterable[SnapshotPack],
     on_pack: Callable[[SnapshotPack], None],
-) -> RestoredShard:
+) -> None:
     group = base.group
     engine.create_group(group, _REPLICA, _SINGLE_VOTER)
     # In the state, cold bodies have no local copy, but the restore has no other.
@@ -205,10 +237,10 @@ def _load(
     generation = engine.reserve_generation(group)
     engine.flush()
     sink = engine.receive(group, generation)
-    applied = AppliedPosition(base.index, base.term, bytes.fromhex(base.digest))
+    applied = _get_applied(base)
     rows = checksum = 0
     try:
-        for pack in iter_packs(store, base, on_progress):
+        for pack in packs:
             on_pack(pack)
             sink.add(pack)
             rows += pack.row_count
@@ -218,7 +250,6 @@ def _load(
         raise DamagedBackupError(f"the backup of shard {group}: {error}") from error
     log_base = LogBase(base.index, base.term, _SINGLE_VOTER)
     engine.write([InstallSnapshot(group, generation, log_base, applied.digest)])
-    return RestoredShard(engine, group)
 
 
 def truncate_entry(entry: Entry, clock_ms: int, until_ms: int | None) -> tuple[Entry | None, int]:

@@ -135,14 +135,16 @@ async def restore_account(
         group,
         at_ms,
         before_history=_get_current_history(target, cluster_id, group) if before_recovery else 0,
+        on_demand=True,
         scratch_directory=scratch_directory,
         on_progress=on_progress,
     )
     async with enter_store(store, reconstruction) as shard:
-        snapshot = read_account(shard, account_id)
+        snapshot = await call_store(store, read_account, shard, account_id)
         if snapshot is None:
             raise AccountAbsentAtTimeError(f"account {account_id!r} did not exist at that time")
         source = BackupSnapshotSource(snapshot, mailbox)
+        await call_store(store, snapshot.load)
         same_cluster = target.map.cluster_id == cluster_id
         live = await _find_account(target.client, name)
         # IDs are comparable only within the same incarnation of the account.
