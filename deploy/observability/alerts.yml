@@ -120,6 +120,27 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} snapshots sent by {{ $labels.instance }} failed in 10 minutes"
 
+      - alert: MailraftSnapshotLogGrowing
+        expr: mailraft_shard_log_bytes > 4 * 2^30 and mailraft_shard_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the log of shard {{ $labels.shard }} has grown to {{ $value | humanize1024 }}B; at 8GiB, a replica needs another snapshot"
+
+      - alert: MailraftScrubBehind
+        expr: mailraft_scrub_overdue_seconds > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "the daily scrub of {{ $labels.instance }} is overdue by {{ $value | humanizeDuration }}"
+
+      - alert: MailraftRequestIdsNearLimit
+        expr: max by (shard) (mailraft_shard_request_ids) > 35e6
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "shard {{ $labels.shard }} counts {{ $value | humanize }} request ids; writes are rejected at 50M"
+
   - name: mailraft-certificates
     rules:
       - alert: MailraftCertificateExpiring

@@ -239,3 +239,31 @@ tests:
             exp_annotations: {summary: "entries of the mail queue wait for more than 10 minutes on g1"}
           - exp_labels: {kind: mail, instance: g2, severity: warning}
             exp_annotations: {summary: "entries of the mail queue wait for more than 10 minutes on g2"}
+
+  - name: one node approaches the limits of growth, and the other is a witness with a long log
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_shard_log_bytes{shard="1", instance="n1"}', values: "5368709120x70"}
+      - {series: 'mailraft_shard_log_bytes{shard="1", instance="n2"}', values: "5368709120x70"}
+      - {series: 'mailraft_shard_leader{shard="1", instance="n1"}', values: "1x70"}
+      - {series: 'mailraft_shard_leader{shard="1", instance="n2"}', values: "0x70"}
+      - {series: 'mailraft_scrub_overdue_seconds{instance="n1"}', values: "0+60x70"}
+      - {series: 'mailraft_scrub_overdue_seconds{instance="n2"}', values: "0x70"}
+      - {series: 'mailraft_shard_request_ids{shard="1", instance="n1"}', values: "40000000x70"}
+      - {series: 'mailraft_shard_request_ids{shard="2", instance="n1"}', values: "25000000x70"}
+    alert_rule_test:
+      - eval_time: 70m
+        alertname: MailraftSnapshotLogGrowing
+        exp_alerts:
+          - exp_labels: {shard: "1", instance: n1, severity: warning}
+            exp_annotations: {summary: "the log of shard 1 has grown to 5GiB; at 8GiB, a replica needs another snapshot"}
+      - eval_time: 70m
+        alertname: MailraftScrubBehind
+        exp_alerts:
+          - exp_labels: {instance: n1, severity: warning}
+            exp_annotations: {summary: "the daily scrub of n1 is overdue by 1h 10m 0s"}
+      - eval_time: 70m
+        alertname: MailraftRequestIdsNearLimit
+        exp_alerts:
+          - exp_labels: {shard: "1", severity: warning}
+            exp_annotations: {summary: "shard 1 counts 40M request ids; writes are rejected at 50M"}
