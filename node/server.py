@@ -66,6 +66,7 @@ from mailraft.node.engine.disk_space import (
 from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.native.library import core
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.peers.clocks import PeerClocks, transfer_leadership_while_skewed
@@ -95,6 +96,7 @@ from mailraft.node.runtime.dropped_replicas import reclaim_dropped_replicas
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.node.runtime.splitter import Splitter
 from mailraft.node.runtime.witness_disk import check_witness_space, compact_discarded_logs
 from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
@@ -186,8 +188,7 @@ class NodeServer:
         directory, loop = options.data_dir, asyncio.get_running_loop()
         self._options, self.cluster, self._event_loop = options, maps, loop
         self._cached_name = -1, ""  # Caches this node's name for one map epoch.
-        self._version = version("mailraft")
-        self.cold_access = ColdAccess(options.cold)
+        self._version, self.cold_access = version("mailraft"), ColdAccess(options.cold)
         self._hot_spots = HotSpots(lambda account: maps.shard_of_slot(compute_slot(account)), now_s)
         self.failed = failed if failed is not None else loop.create_future()
         self._stopping, self._grace_s, self._cleanups = asyncio.Event(), 0.0, AsyncExitStack()
@@ -249,12 +250,24 @@ class NodeServer:
             self._repairs = RepairManager(
                 directory, maps, runtime, hosting, self.digest_exchange, self._copies, files
             )
+            self.splitter = self._new_splitter()
             self.search_index = self._new_search_index(metrics)
             resources.callback(self.search_index.close)
             self.cold = self._new_cold_tasks(metrics)
             resources.callback(self.cold.close)
             self._scrub = self._new_scrub(files)
             self._cleanups.callback(resources.pop_all().close)
+
+    def _new_splitter(self) -> Splitter:
+        splitter = Splitter(
+            self.cluster,
+            self._runtime,
+            Throttle(self._lag.recent_lag_ms),
+            stamp_ms=self.stamp_ms,
+            has_disk_space=lambda: not self._space.full,
+        )
+        self._hosting.on_split_changed = splitter.wake
+        return splitter
 
     def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
         options = self._options
@@ -385,6 +398,7 @@ class NodeServer:
         self._start_task(compact_discarded_logs(runtime, sleep), "witness disk")
         self._start_task(self._scrub.run(self.timer), "scrub")
         self._start_task(self._repairs.run(sleep), "repairs")
+        self._start_task(self.splitter.run(), "splits")
         self._start_task(self.search_index.run(), "search index")
         self._start_task(self.table_saver.run(), "query index")
         self._start_task(cold.monitor.run(sleep), "cold storage monitor")
@@ -559,6 +573,7 @@ class NodeServer:
             digests=self.digest_exchange,
             repairs=self._repairs,
             cold=cold,
+            splitter=self.splitter,
             version=self._version,
             auto_rebalance=self._options.auto_rebalance,
         )
@@ -613,14 +628,14 @@ class NodeServer:
         # Starting at 0 forces one pass, because the map may have changed since startup.
         adopted = 0
         while True:
-            await self.cluster.wait_newer(
-                adopted, REMOVAL_POLL_S if hosting.pending_removal else MAP_WAIT_S
-            )
-            if self.cluster.epoch > adopted or hosting.pending_removal:
+            is_pending = hosting.pending_removal or hosting.awaited_forks
+            await self.cluster.wait_newer(adopted, REMOVAL_POLL_S if is_pending else MAP_WAIT_S)
+            if self.cluster.epoch > adopted or is_pending:
                 adopted = self.cluster.epoch
                 self._streams.refresh()
                 await self._runtime.run_between_steps(lambda: hosting.apply_map(removal.may_remove))
                 self.search_index.refresh()
+                self.splitter.wake()
 
     def _replicas_to_maintain(self) -> Iterable[Replica]:
         """Return the replicas to maintain, or none until a majority agrees with the local clock.
@@ -641,17 +656,21 @@ class NodeServer:
 
     def replica_for_account(self, account_id: str) -> Replica:
         self.search_index.pacer.note_activity()
-        shard = self.cluster.shard_of_slot(compute_slot(account_id))
+        slot = compute_slot(account_id)
+        shard = self.cluster.shard_of_slot(slot)
         replica = self._runtime.replicas.get(shard)
         if replica is None or replica.is_witness:
             problem = "has no replica" if replica is None else "is only a witness"
-            raise errors.StaleRouteError(
-                f"node {self.node_name} {problem} of shard {shard}",
-                detail=error_pb2.StaleRoute(
-                    epoch=self.cluster.epoch, shard=shard, cluster_id=self.cluster.cluster_id
-                ),
-            )
-        return replica
+        elif replica.stopped or slot in ownership.read_slots(replica.view):
+            return replica
+        else:
+            problem = "awaits the cluster map that follows the split"
+        raise errors.StaleRouteError(
+            f"node {self.node_name} {problem} of shard {shard}",
+            detail=error_pb2.StaleRoute(
+                epoch=self.cluster.epoch, shard=shard, cluster_id=self.cluster.cluster_id
+            ),
+        )
 
     def replicas(self) -> Iterable[Replica]:
         """Return this node's full replicas of mail shards, which excludes the meta group."""
@@ -712,7 +731,7 @@ class NodeServer:
         level = self.cluster.feature_level
         if level >= feature_levels.UNDELETE_WINDOW:
             command.undelete_window_ms = self.policy().undelete_window_ms
-        is_step = command.WhichOneof("action") in ("do_chore", "delete_mailbox")
+        is_step = command.WhichOneof("action") in ("do_chore", "delete_mailbox", "split")
         if is_step and level >= feature_levels.SMALL_STEPS:
             command.step_messages = STEP_MESSAGES
         if command.HasField("do_chore") and level >= feature_levels.MODSEQ_FLOOR:

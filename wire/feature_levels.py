@@ -72,6 +72,8 @@ SHARED_REDIRECTS = 5
 RENAMES = 5
 # Nodes accept the calls that another node forwards for a caller without a cluster map.
 FORWARDING = 5
+# A shard can be split.
+SPLITS = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 
@@ -90,6 +92,15 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Settings.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.v1.LevelPolicy.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.internal.v1.Command.undelete_window_ms": UNDELETE_WINDOW,
+        "mailraft.internal.v1.Command.split": SPLITS,
+        "mailraft.internal.v1.Reply.split": SPLITS,
+        "mailraft.internal.v1.SplitRecord": SPLITS,
+        "mailraft.internal.v1.ForkRecord": SPLITS,
+        "mailraft.internal.v1.ControlService.ChangeSplit": SPLITS,
+        "mailraft.internal.v1.ReplicaReport.split": SPLITS,
+        "mailraft.internal.v1.ReplicaReport.fork_token": SPLITS,
+        "mailraft.internal.v1.ReplicaReport.fork_copied_bytes": SPLITS,
+        "mailraft.v1.Shard.origin": SPLITS,
         "mailraft.internal.v1.Command.set_password": LOGINS,
         "mailraft.internal.v1.Command.set_alias": LOGINS,
         "mailraft.internal.v1.Command.derive_again": DERIVE_AGAIN,

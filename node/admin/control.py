@@ -14,8 +14,9 @@ import grpc
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
 from mailraft.node.admin.cold_storage import ColdState
 from mailraft.node.admin.sizes import ShardSizes
-from mailraft.node.common.interfaces import ClusterView, GroupId
+from mailraft.node.common.interfaces import META_GROUP, ClusterView, GroupId
 from mailraft.node.common.throttle import LoopLag
+from mailraft.node.engine import keys
 from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.digests import DigestExchange
@@ -23,6 +24,7 @@ from mailraft.node.peers.identity import require_node_certificate
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.node.runtime.splitter import Splitter
 from mailraft.wire import errors, feature_levels
 
 DEADLINE_MAX_S = 30.0
@@ -45,6 +47,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         digests: DigestExchange,
         repairs: RepairManager,
         cold: ColdState,
+        splitter: Splitter,
         version: str,
         auto_rebalance: bool,
     ) -> None:
@@ -52,7 +55,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._lag, self._clocks, self._space, self._digests = lag, clocks, space, digests
         self._repairs, self._version, self._auto_rebalance = repairs, version, auto_rebalance
-        self._cold = cold
+        self._cold, self._splitter = cold, splitter
         self._used_bytes, self._used_s = 0, float("-inf")
         self._sizes = ShardSizes(self._store.view)
 
@@ -124,6 +127,19 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             await errors.abort(context, error)
         return control_pb2.HandOverResponse()
 
+    async def ChangeSplit(  # noqa: N802  # the name of the RPC
+        self, request: control_pb2.ChangeSplitRequest, context: Context
+    ) -> control_pb2.ChangeSplitResponse:
+        await require_node_certificate(context, self._view)
+        if request.group == META_GROUP:
+            await errors.abort(context, errors.JobConflictError("the meta group cannot be split"))
+        try:
+            replica, deadline_s = self._require_leader(request.group), now_s() + _timeout_s(context)
+            record = await self._splitter.propose(replica, request.command, deadline_s)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+        return control_pb2.ChangeSplitResponse(split=record)
+
     # ---- internals -------------------------------------------------------------------------------
 
     def _require_leader(self, group: GroupId) -> Replica:
@@ -156,6 +172,10 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             report.applied_index = status.commit_index
             base_index, last_index = self._store.log_range(group)
             report.retained_entries = last_index - base_index
+        if stored := replica.view.get(keys.SPLIT):
+            report.split.MergeFromString(stored)
+            progress = self._splitter.get_progress(group, report.split.child)
+            report.fork_token, report.fork_copied_bytes = progress
         report.amnesic = position.rejoining
         report.last_index = status.last_index
         report.configuration.CopyFrom(

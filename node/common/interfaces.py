@@ -314,7 +314,21 @@ class RestoreBody:
     source_ordinal: int
 
 
-Effect = Put | Delete | DeleteRange | DeleteBody | RestoreBody
+@dataclass(frozen=True, slots=True)
+class CommitFork:
+    """An effect that makes the local fork a replica of `child`, if `tokens` includes its token.
+
+    It is the last effect of its entry. The child has the state after that entry, and `effects`
+    are applied to it at the next index, which becomes the base of its log.
+    """
+
+    child: GroupId
+    configuration: Configuration
+    tokens: tuple[int, ...]
+    effects: tuple[Effect, ...]
+
+
+Effect = Put | Delete | DeleteRange | DeleteBody | RestoreBody | CommitFork
 
 
 @dataclass(slots=True)
@@ -353,6 +367,7 @@ class ApplyResult:
     effects: Effects
     replies: tuple[object, ...] = ()
     has_unversioned_changes: bool = False
+    changes_split: bool = False  # The entry has written the shard's SplitRecord.
 
 
 class StateMachine(Protocol):
@@ -474,6 +489,12 @@ class ClusterView(Protocol):
 
     def members(self, group: GroupId) -> Configuration | None:
         """Return a group's configuration in the cluster map, or None if the group is unknown."""
+
+    def list_children(self, group: GroupId) -> Mapping[GroupId, int]:
+        """Return the shards that were split off a group, each with its lowest slot."""
+
+    def is_split_off(self, group: GroupId) -> bool:
+        """Return whether a split created a group, which therefore never had an empty state."""
 
     def is_new(self, replica: ReplicaId) -> bool:
         """Return whether a replica was placed here after this node last saved a cluster map.

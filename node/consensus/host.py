@@ -111,6 +111,21 @@ class RaftHost:
         self._peers.recheck_leader(group, added.raft.term, 0)
         self._touch(added)
 
+    def hasten_first_election(self, now: float, child: GroupId, parent: GroupId) -> None:
+        """Let the parent's leader campaign first for a replica that has just been forked."""
+        added, origin = self._groups.get(child), self._groups.get(parent)
+        if added is None or origin is None:
+            return
+        environment.enter(now, self._rng)
+        added.promise.inherit_start(origin.promise)
+        if origin.raft.role == LEADER:  # Its followers need this long to learn of the commit.
+            added.election.schedule_in(self._settings.apply_batch_s)
+
+    def hold_log(self, group: GroupId, *, is_held: bool) -> None:
+        """Suspend or resume the compaction of a log, so that no follower needs a snapshot."""
+        if group in self._groups:
+            self._groups[group].snapshots.holds_log = is_held
+
     def remove_group(self, group: GroupId) -> None:
         self._groups.pop(group, None)
         self._touched.pop(group, None)

@@ -24,6 +24,10 @@ class VotePromise:
         self._expiry = PromiseExpiry()
         self._latest_lease: LeaseId = (0, 0)
 
+    def inherit_start(self, parent: VotePromise) -> None:
+        """Take the start time of the replica from which this one was forked a moment ago."""
+        self._earlier_until_s = self._forgotten_until_s = parent._forgotten_until_s
+
     def make(self, claim: LeaderClaim, expiry: PromiseExpiry) -> bool:
         """Make the promise that a heartbeat requests, and return whether that was possible.
 

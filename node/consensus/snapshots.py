@@ -25,10 +25,13 @@ class Snapshots:
         # Maps each receiver whose transfer has ended to its index and the time when it reached it.
         self._catching_up: dict[RaftNode, tuple[int, float]] = {}
         self.released_index = 0  # The index of a ReleaseLog event, until the next compaction check.
+        self.holds_log = False  # See RaftHost.hold_log.
 
     # ---- compaction ------------------------------------------------------------------------------
 
     def compact_if_needed(self, applied_index: int) -> None:
+        if self.holds_log:
+            return
         journal = self._raft.journal
         through = choose_compaction_index(
             journal.sizes,

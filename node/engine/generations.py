@@ -94,6 +94,11 @@ def sweep_all(backend: Backend, batch: WriteBatchBuilder, group: GroupId, last: 
         _delete(batch, group, 0, last + 1)
 
 
+def delete_generation(batch: WriteBatchBuilder, group: GroupId, generation: int) -> None:
+    """Delete a generation that never had a view."""
+    _delete(batch, group, generation, generation + 1)
+
+
 def compact_dropped(backend: Backend, marker: bytes) -> None:
     """Rewrite the tables that still hold the rows of deleted generations, or of their log."""
     group, first, end = keys.parse_dropped_generations(marker)

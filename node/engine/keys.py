@@ -9,7 +9,7 @@ equals numeric order. There are four column families:
 - `state` holds the state machine's rows, keyed by (group, generation) and a relative key.
 
 A StateMachine sees only relative keys. They start with the hash slot of their account, so that a
-later version can move a slot by copying key ranges. Shard-wide rows sort after all slots.
+split can delete the accounts of many slots at once. Shard-wide rows sort after all slots.
 """
 
 from __future__ import annotations
@@ -57,6 +57,14 @@ def parse_dropped_generations(key: bytes) -> tuple[int, int, int]:
 
 
 DROPPED_GENERATIONS = (b"drop", b"droq")  # The half-open range of all dropped_generations() keys.
+
+
+def fork_record(group: int) -> bytes:
+    """Return the key that describes the fork of a group's replica."""
+    return b"fork" + U32.pack(group)
+
+
+FORK_RECORDS = (b"fork", b"forl")  # The half-open range of all fork_record() keys.
 REMOVED_GROUPS = (b"gone", b"gonf")  # The half-open range of all removed_group() keys.
 GROUP_RECORDS = (b"group", b"grouq")  # The half-open range of all group_record() keys.
 
@@ -123,6 +131,7 @@ SHARD_RECORD = _SHARD + b"\x01"  # The engine writes this row with every applied
 
 SHARD_ROWS = _SHARD  # All account rows sort before this key.
 SHARD_CLOCK = _SHARD + b"\x04"  # The state machine's clock and its request count.
+SPLIT = _SHARD + b"\x20"  # The slots that the shard owns, and the progress of a split.
 
 _ACCOUNT, _MAILBOX, _NAME, _ROLE, _MESSAGE, _UID, _CHANGE, _ACCESS, _RECEIVED, _THREAD = range(
     1, 11
@@ -159,6 +168,11 @@ ACCOUNT_HEADER_BYTES = 3  # The slot and the length that precede the account id.
 def account_prefix(slot: int, account: bytes) -> bytes:
     """Return the key prefix of all rows of an account. The account id has 1 to 255 bytes."""
     return U16.pack(slot) + bytes((len(account),)) + account
+
+
+def parse_slot(key: bytes) -> int:
+    """Return the slot of an account's row or key prefix."""
+    return key[0] << 8 | key[1]
 
 
 def parse_account(key: bytes) -> bytes:

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from mailraft.internal.v1 import raft_pb2, record_pb2
+from mailraft.internal.v1 import raft_pb2, record_pb2, split_pb2
 from mailraft.node.common.interfaces import (
     Configuration,
     Entry,
@@ -81,6 +81,10 @@ def _parse(record: _M, data: bytes, *, newest: int = FORMAT) -> _M:
             f"{newest}: start the release that wrote this data directory, or a newer one"
         )
     return record
+
+
+def decode_fork(data: bytes) -> split_pb2.ForkRecord:
+    return _parse(split_pb2.ForkRecord(), data)
 
 
 def encode_identity(identity: StoreIdentity) -> bytes:

@@ -38,6 +38,7 @@ from mailraft.node.engine.errors import (
 from mailraft.node.engine.files.data_directory import check_identity, make_directory
 from mailraft.node.engine.files.extent import ReplicaExtent, measure_extent
 from mailraft.node.engine.files.watermark import FileWatermark
+from mailraft.node.engine.forks import Forks
 from mailraft.node.engine.generations import Generations, compact_dropped, sweep, sweep_all
 from mailraft.node.engine.groups import FIRST_GENERATION, GroupState, initial_state, load_group
 from mailraft.node.engine.log import GroupLog, load_stored_log
@@ -66,6 +67,7 @@ class Store:
         self._watermark = watermark
         self._groups: dict[GroupId, GroupState] = {}
         self._generations = Generations(backend)
+        self.forks = Forks(backend, self._generations, self._state, self._write)
         self._failed: DiskError | None = None
         self._owner = StoreIdentity("", 0)
 
@@ -118,6 +120,7 @@ class Store:
             batch = self._backend.batch()
             batch.put(keys.META, keys.NODE, records.encode_identity(identity))
             self._write(batch)
+        self.forks.load()
         self._sweep()
         self._watermark.record(self._sync(), force=True)
 
@@ -168,6 +171,8 @@ class Store:
                     f"(configuration {configuration.version})"
                 )
             return
+        if (parent := self.forks.find_parent(group)) is not None:
+            self.forks.drop(parent)
         removed_row = self._backend.get(keys.META, keys.removed_group(group))
         generation = (
             FIRST_GENERATION if removed_row is None else keys.U32.unpack(removed_row)[0] + 1
@@ -210,6 +215,7 @@ class Store:
         """
         if self._backend.get(keys.META, keys.group_record(group)) is None:
             return
+        self.forks.drop(group)
         metadata = self._state(group).metadata
         batch = self._backend.batch()
         batch.delete(keys.META, keys.group_record(group))
@@ -365,16 +371,22 @@ class Store:
         batch = self._backend.batch()
         changed: dict[GroupId, GroupState] = {}
         applied: list[tuple[GroupState, ApplyWrite]] = []
+        forks, ended_forks = self.forks.by_parent, list[GroupId]()
         for write in writes:
             state = changed.get(write.group)
             if state is None:
                 state = changed[write.group] = self._state(write.group).copy()
-            execute_write(self._backend, self._generations, batch, state, write)
+            if write.group not in forks or write.group in ended_forks:
+                execute_write(self._backend, self._generations, batch, state, write)
+            elif self.forks.execute(batch, state, write):
+                ended_forks.append(write.group)
             if isinstance(write, ApplyWrite):
                 applied.append((state, write))
             elif applied:
                 check_no_restored_body(applied)
         sequence = self._write(batch)
+        if ended_forks:
+            self.forks.load()
         for state, applying in applied:
             self._generations.update_cache(state, applying.effects)
         for group, state in changed.items():  # tidy: a plain dict
@@ -561,7 +573,8 @@ class Store:
         for key, value in self._backend.scan(keys.META, *keys.REMOVED_GROUPS):
             group = keys.parse_group(key)
             if self._backend.get(keys.META, keys.group_record(group)) is None:
-                sweep_all(self._backend, batch, group, keys.U32.unpack(value)[0])
+                has_fork = self.forks.find_parent(group) is not None  # It has the last generation.
+                sweep_all(self._backend, batch, group, keys.U32.unpack(value)[0] - has_fork)
         self._write(batch)
 
     def _state(self, group: GroupId) -> GroupState:

@@ -29,10 +29,13 @@ class StateView:
         self._backend = backend
         self._prefix = prefix
         self._cache: dict[bytes, bytes] = {}
+        self._split: tuple[bytes | None] | None = None
 
     def get(self, key: bytes) -> bytes | None:
         value = self._cache.get(key)
         if value is None:
+            if key == keys.SPLIT:
+                return self._get_split()
             value = self._backend.get(keys.STATE, self._prefix + key)
             if (
                 value is not None
@@ -43,6 +46,12 @@ class StateView:
                     del self._cache[next(iter(self._cache))]
                 self._cache[key] = value
         return value
+
+    def _get_split(self) -> bytes | None:
+        """Return the row that every entry reads. Its absence is cached too."""
+        if self._split is None:
+            self._split = (self._backend.get(keys.STATE, self._prefix + keys.SPLIT),)
+        return self._split[0]
 
     def update_cache(self, effects: Effects) -> None:
         """Update the row cache after `effects` were written.
@@ -60,6 +69,8 @@ class StateView:
             if type(effect) is Put:
                 if effect.key in cache:
                     cache[effect.key] = effect.value
+                elif effect.key == keys.SPLIT:
+                    self._split = None
             elif type(effect) is Delete:
                 cache.pop(effect.key, None)
             # This is rare, so clearing the whole cache is acceptable.

@@ -18,6 +18,7 @@ from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
+    CommitFork,
     CompactLog,
     Delete,
     DeleteBody,
@@ -201,6 +202,8 @@ def _write_effects(
                 batch.delete(keys.STATE, prefix + key)
             case DeleteRange(start, end):
                 batch.delete_range(keys.STATE, prefix + start, prefix + end)
+            case CommitFork():  # See forks.py.
+                pass
             case DeleteBody() if state.keeps_bodies:
                 pass
             case DeleteBody(index, ordinal) if index <= state.metadata.base.index:

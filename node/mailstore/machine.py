@@ -30,6 +30,8 @@ from mailraft.node.mailstore.messages import (
     undelete,
     uploads,
 )
+from mailraft.node.mailstore.splits import commands as splits
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 
 # After this many commands of an entry have fallen back to Python, the native core is not called
@@ -71,7 +73,9 @@ class MailStateMachine:
             )
         txn, commands = Transaction(view), batch.commands
         replies: list[command_pb2.Reply] = []
-        fallbacks = 0
+        fallbacks, has_split = 0, any(each.HasField("split") for each in commands)
+        if has_split:
+            native_result, replies = None, _run_with_splits_last(txn, entry.index, commands)
         while native_result is not None:
             rows = native_run.to_rows(native_result)
             txn.put_all(rows.put | dict.fromkeys(rows.deleted))
@@ -83,7 +87,12 @@ class MailStateMachine:
             native_result = native_run.run(txn, entry, len(replies))
         replies += [_run_command(txn, entry.index, command) for command in commands[len(replies) :]]
         # Reparsing replaces the metadata of messages, but leaves their MODSEQs unchanged.
-        return ApplyResult(txn.effects(), tuple(replies), txn.has_written(keys.DERIVATION))
+        return ApplyResult(
+            txn.effects(),
+            tuple(replies),
+            txn.has_written(keys.DERIVATION) or txn.fork is not None,
+            has_split,
+        )
 
     def encode(self, commands: Sequence[Proposal]) -> tuple[bytes, tuple[bytes, ...]]:
         """Encode a batch of proposed commands as the payload and the bodies of one log entry.
@@ -111,6 +120,15 @@ class MailStateMachine:
         return batch.SerializeToString(deterministic=True), tuple(bodies)
 
 
+def _run_with_splits_last(
+    txn: Transaction, index: int, commands: Sequence[command_pb2.Command]
+) -> list[command_pb2.Reply]:
+    """Run the commands of an entry so that both sides of a split start from the same state."""
+    order = sorted(range(len(commands)), key=lambda each: commands[each].HasField("split"))
+    replies = {each: _run_command(txn, index, commands[each]) for each in order}
+    return [replies[each] for each in range(len(commands))]
+
+
 def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> command_pb2.Reply:
     now_ms = shard_clock.advance(txn, command.time_ms)
     window_ms = command.undelete_window_ms or rules.UNDELETE_WINDOW_DEFAULT_MS
@@ -135,6 +153,11 @@ def _handle(context: CommandContext, command: command_pb2.Command) -> command_pb
         raise UnknownFormatError(
             f"log entry {context.entry_index} contains a command that this version does not support"
         )
+    # This precedes the lookup of a stored reply, so that only the owner answers a retry.
+    if action not in _MAINTENANCE_COMMANDS and (
+        name := getattr(getattr(command, action), "account_id", "")
+    ):
+        ownership.check_owned(context.txn, name)
     shard_clock.check_request_id(command.request_id, context.now_ms)
     if command.HasField("incarnation") and not incarnations.is_repeated_deletion(
         context.txn, command
@@ -226,7 +249,10 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "collect_bodies": blobs.collect,
     "derive_again": derivation.replace,
     "record_login": logins.record_login,
+    "split": splits.apply,
     "cold": cold.apply,
     "reset_request_count": shard_clock.reset_request_count,
 }
+# These commands also run for foreign accounts, which would otherwise block the queue or the scan.
+_MAINTENANCE_COMMANDS = frozenset({"do_chore", "derive_again"})
 _ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

@@ -7,6 +7,7 @@ from mailraft.node.common.interfaces import EffectRows, Entry, View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.native.library import core
 
 # Deliveries need two calls to the native core: one to request rows and one for the result. A change
@@ -39,6 +40,11 @@ def run(view: View, entry: Entry, first: int = 0) -> NativeApplied | None:
         if account_ids:
             rows.account_ids.extend(account_ids)
             prefixes = [_prefix_or_empty(name) for name in account_ids]
+            owned = ownership.read_slots(view)
+            if owned is not ownership.ALL_SLOTS and any(
+                each and keys.parse_slot(each) not in owned for each in prefixes
+            ):
+                return None  # Only Python checks which accounts a shard owns.
             rows.prefixes.extend(prefixes)
             slots = {_NO_SLOT + prefix[_SLOT_BYTES:]: prefix[:_SLOT_BYTES] for prefix in prefixes}
             hot_keys, other_keys = (

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 from google.protobuf.message import Message
 
 from mailraft.node.common.interfaces import (
+    CommitFork,
     Delete,
     DeleteBody,
     DeleteRange,
@@ -34,7 +35,7 @@ _FIRST = itemgetter(0)
 class Transaction:
     """A View that buffers the writes of one log entry on top of another view."""
 
-    __slots__ = ("_bodies", "_committed", "_ranges", "_savepoint", "_view", "_writes")
+    __slots__ = ("_bodies", "_committed", "_ranges", "_savepoint", "_view", "_writes", "fork")
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -44,6 +45,7 @@ class Transaction:
         self._ranges: tuple[DeleteRange, ...] = ()
         self._bodies: tuple[DeleteBody | RestoreBody, ...] = ()
         self._savepoint: tuple[Any, ...] | None = None  # The state that rollback() restores.
+        self.fork: CommitFork | None = None  # A rollback does not reset this.
 
     # ---- Reading ---------------------------------------------------------------------------------
 
@@ -185,7 +187,7 @@ class Transaction:
             Put(key, value) if type(value) is bytes else _to_effect(key, value)
             for key, value in sorted(self._committed.items(), key=_FIRST)
         ]
-        return (*self._ranges, *rows, *self._bodies)
+        return (*self._ranges, *rows, *self._bodies, *((self.fork,) if self.fork else ()))
 
 
 def _to_effect(key: bytes, value: _Value) -> Effect:

@@ -26,7 +26,7 @@ def count_messages(command: object) -> int:
         return len(command.append.items) + len(command.append.document_changes)
     if action in ("write_documents", "cold"):
         return max(1, len(command.write_documents.document_changes), _count_cold(command.cold))
-    if action in _UNCOUNTED:
+    if action in _UNCOUNTED or command.split.prune:
         return command.step_messages or MESSAGES_PER_COMMAND_MAX
     selected = getattr(getattr(command, action), "messages", None)
     if not isinstance(selected, command_pb2.Selection):

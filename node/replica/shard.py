@@ -105,6 +105,7 @@ class Replica:
         consensus: ConsensusStatus,
     ) -> None:
         self.group, self.replica = group, replica
+        self.on_split_changed: Callable[[], None] = lambda: None
         self.is_witness = is_witness(replica)  # A witness never leads here, and its view is empty.
         self.machine, self.view = machine, view
         self.applied_index = applied_index
@@ -637,6 +638,8 @@ class Replica:
         self.applied_index = entry.index
         if result.has_unversioned_changes:
             self.cache_token = object()
+        if result.changes_split:
+            self.on_split_changed()
         appended = self._appended.pop(entry.index, None)
         if appended is not None:
             waiters, appended.times.applied_s = appended.waiters, self._now()
@@ -675,6 +678,7 @@ class Replica:
         """
         self.view, self.applied_index = view, index
         self.cache_token = object()  # The snapshot may come from a different history.
+        self.on_split_changed()
         for appended_index in [
             appended_index for appended_index in self._appended if appended_index <= index
         ]:
@@ -691,6 +695,7 @@ class Replica:
     def stop(self, reason: str) -> None:
         """Stop the replica: fail all waiting calls, and reject new ones."""
         self._stopped = reason
+        self.on_split_changed = lambda: None  # The callback refers to this replica and its view.
         self._durability_waiters.on_leadership_lost()
         self._queue.fail_all(errors.ShuttingDownError(reason))
         unknown = [on_appended.waiters for on_appended in self._appended.values()]

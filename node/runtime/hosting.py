@@ -11,7 +11,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
+from mailraft.internal.v1 import split_pb2
 from mailraft.node.common.interfaces import (
     META_GROUP,
     ApplyWrite,
@@ -24,12 +26,14 @@ from mailraft.node.common.interfaces import (
     StoredLog,
     Write,
     get_node_number,
+    is_witness,
 )
 from mailraft.node.consensus import forcing
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.mailstore import renumber
 from mailraft.node.mailstore.machine import MailStateMachine
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 
@@ -55,7 +59,11 @@ class ReplicaManager:
         """Create the object. Set `rebuilds` if the store is new and replaces a damaged one."""
         self._view, self._runtime, self._meta, self._rebuilds = view, runtime, meta, rebuilds
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
+        self.on_split_changed: Callable[[], None] = lambda: None
         self.pending_removal: frozenset[GroupId] = frozenset()
+        # The map places these groups here, and their parents have yet to apply the split. The fork
+        # may be lost before that, so `apply_map` must be called again.
+        self.awaited_forks: frozenset[GroupId] = frozenset()
         # Replicas that were new at startup but could not be created yet, because an earlier replica
         # of the same group was still here.
         self._pending_creation: set[tuple[GroupId, ReplicaId]] = set()
@@ -67,7 +75,7 @@ class ReplicaManager:
         """
         for group, (replica, configuration) in self._placements().items():
             stored_replica = self._stored_replicas().get(group)
-            if stored_replica is None:
+            if stored_replica is None and not self._awaits_fork(group, replica):
                 self._create(group, replica, configuration)
             elif stored_replica != replica and self._view.is_new(replica):
                 self._pending_creation.add((group, replica))
@@ -102,9 +110,10 @@ class ReplicaManager:
             )
         self.pending_removal = frozenset(pending_removal)
         for group, (replica, configuration) in placed.items():
-            if group not in self._stored_replicas():
+            if group not in self._stored_replicas() and not self._awaits_fork(group, replica):
                 self._create(group, replica, configuration)
                 self._open(group, replica)
+        self.awaited_forks = frozenset(placed.keys() - self._stored_replicas().keys())
         # Otherwise a new replica is still waiting for its predecessor to be removed.
         if self.pending_removal.isdisjoint(placed):
             self._mark_adopted()
@@ -128,6 +137,8 @@ class ReplicaManager:
         self._host.remove_group(group)
         before = self._replicas.pop(group)
         before.stop("this replica was forced to become the only voter of its shard")
+        # The rest of the log may commit a split that the lost replicas committed differently.
+        self._store.forks.drop(group)
         self._apply_all(group, before.machine, stored)
         first = forcing.first_index(forcing.count_forced_recoveries(configuration.version))
         effects = (
@@ -136,6 +147,7 @@ class ReplicaManager:
         applied = ApplyWrite(group, first, stored.hard_state.term + 1, effects)
         self._store.write([*forcing.build_writes(group, stored), applied])
         self._open(group, replica)
+        self.on_split_changed()
         return configuration
 
     def force_with_copy(self, group: GroupId, copy: Iterable[Write]) -> Configuration:
@@ -245,6 +257,26 @@ class ReplicaManager:
             and stored_replica in (*configuration.voters, *configuration.learners)
         )
 
+    def _awaits_fork(self, group: GroupId, replica: ReplicaId) -> bool:
+        """Return whether a replica will appear here when its parent has applied the split."""
+        members = self._view.members(group) if self._store.forks.find_parent(group) else None
+        return members is not None and replica in members.voters
+
+    def _follow_split(self, replica: Replica) -> None:
+        """React to a change of a replica's SplitRecord, before the next Raft step."""
+        record = ownership.read_split(replica.view)
+        is_committed = record.phase == split_pb2.SPLIT_PHASE_COMMITTED
+        # A follower that skipped the commit with a snapshot would have no copy of the child. With a
+        # witness, that could leave the child's mail on a single disk.
+        self._host.hold_log(replica.group, is_held=is_committed)
+        child = record.child
+        if is_committed and child not in self._replicas and child in self._stored_replicas():
+            log.info("shard %d was split off shard %d", child, replica.group)
+            self._open(child, self._stored_replicas()[child])
+            self._host.hasten_first_election(now_s(), child, replica.group)
+            self._runtime.notify_pending(child)
+        self.on_split_changed()
+
     def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
         # Only the previously saved map can distinguish a new replica from one whose disk was lost.
         # When in doubt, the replica starts as rejoining.
@@ -253,6 +285,10 @@ class ReplicaManager:
         )
         self._pending_creation.discard((group, replica))
         lost = rejoining and self._rebuilds
+        if self._view.is_split_off(group) and replica in configuration.voters:
+            # Such voters could otherwise elect a leader that lacks the mail from before the split.
+            lost |= not is_witness(replica)
+            rejoining |= lost
         self._store.create_group(group, replica, configuration, rejoining=rejoining, lost=lost)
         log.info("created a new replica of shard %d: %#x", group, replica)
 
@@ -261,6 +297,9 @@ class ReplicaManager:
         opened = self._replicas[group] = self._build_replica(group, replica)
         try:
             self._host.add_group(now_s(), group, self._store.load(group), self._store.log(group))
+            opened.on_split_changed = partial(self._follow_split, opened)
+            if ownership.read_split(opened.view).phase == split_pb2.SPLIT_PHASE_COMMITTED:
+                self._host.hold_log(group, is_held=True)
         except (LogCorruptError, CorruptionError) as error:
             self._quarantine(opened, str(error))
 

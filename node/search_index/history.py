@@ -18,6 +18,7 @@ import xxhash
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.splits import ownership
 
 
 def new_epoch() -> int:
@@ -86,8 +87,8 @@ class PinnedAccount:
 
 
 def read_snapshot(view: View, prefix: bytes, source: str) -> PinnedAccount | None:
-    """Return the account with this key prefix, or None if it does not exist."""
+    """Return the account with this key prefix, or None if it does not exist or is foreign."""
     stored = view.get(keys.account_record(prefix))
-    if stored is None:
+    if stored is None or keys.parse_slot(prefix) not in ownership.read_slots(view):
         return None
     return PinnedAccount(view, prefix, record_pb2.AccountRecord.FromString(stored), source)

@@ -50,6 +50,7 @@ class ThreeNodes:
         for replica in self.map.shards[0].replicas:
             if witness and replica.node_id == 3:
                 replica.replica_id |= WITNESS_BIT
+                replica.witness = self.map.nodes[2].witness = True
         # A node without an entry has no peer port, and receives its Raft messages over gRPC.
         self.peer_addresses = {node.id: f"{ports.LOOPBACK}:0" for node in nodes}
         self.running: dict[int, NodeServer] = {}

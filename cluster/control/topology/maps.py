@@ -162,6 +162,12 @@ class ClusterMaps:
     def shard_of_slot(self, slot: int) -> GroupId:
         return self._shard_of_slot[slot]
 
+    def list_children(self, group: GroupId) -> Mapping[GroupId, int]:
+        return self._children.get(group, {})
+
+    def is_split_off(self, group: GroupId) -> bool:
+        return group in self._split_off
+
     def is_new(self, replica: ReplicaId) -> bool:
         return self._adopted_replica_ids is not None and replica not in self._adopted_replica_ids
 
@@ -195,6 +201,11 @@ class ClusterMaps:
             )
             for each in members
         )
+        origins = {each.id: each.origin for each in cluster_map.shards if each.HasField("origin")}
+        self._split_off = frozenset(origins)
+        self._children: dict[GroupId, dict[GroupId, int]] = {}
+        for child, origin in origins.items():
+            self._children.setdefault(origin.parent_shard, {})[child] = origin.split_slot
         all_groups = [cluster_map.meta, *cluster_map.shards]
         self._versions = {each.id: each.configuration_version for each in all_groups}
         self._members = {each.id: _build_configuration(each) for each in all_groups}

@@ -10,6 +10,7 @@ import google_crc32c
 import xxhash
 
 from mailraft.node.common.interfaces import (
+    CommitFork,
     Delete,
     DeleteBody,
     DeleteRange,
@@ -24,7 +25,7 @@ _ENTRY = struct.Struct("<QQI")
 _LENGTH = struct.Struct("<I")
 _TAGGED = struct.Struct("<BI")
 _PUT, _DELETE, _DELETE_RANGE, _DELETE_BODY = 1, b"\x02", b"\x03", b"\x04"
-_RESTORE_BODY = b"\x05"
+_RESTORE_BODY, _COMMIT_FORK = b"\x05", b"\x06"
 _BODY = struct.Struct("<QI")
 
 EMPTY_DIGEST = bytes(16)  # The digest of a shard that has applied nothing.
@@ -75,6 +76,8 @@ def chain_digest(previous: bytes, effects: Iterable[Effect]) -> bytes:
                 parts += (_DELETE_BODY, _BODY.pack(index, ordinal))
             case RestoreBody(index, ordinal, source_ordinal):
                 parts += (_RESTORE_BODY, _BODY.pack(index, ordinal), _LENGTH.pack(source_ordinal))
+            case CommitFork():
+                parts += (_COMMIT_FORK, _LENGTH.pack(effect.child))
             case _:
                 assert_never(effect)
     return xxhash.xxh3_128_digest(b"".join(parts))

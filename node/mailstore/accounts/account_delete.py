@@ -63,7 +63,24 @@ def clear(context: CommandContext, prefix: bytes) -> bool:
     The messages release their bodies. Maintenance tasks that are still queued for the account find
     no account when they run, and remove themselves.
     """
-    txn, now_ms, budget = context.txn, context.now_ms, context.step_messages
+    txn = context.txn
+    if release_references(context, prefix, context.step_messages) <= 0:
+        return True
+    txn.delete_range(*keys.account_rows(prefix))
+    # Deleted by key as well, so that watchers of this key are notified.
+    txn.delete(keys.account_record(prefix))
+    tombstone = txn.edit(keys.tombstone(prefix), record_pb2.AccountTombstone)
+    assert tombstone is not None
+    tombstone.clearing = False
+    return False
+
+
+def release_references(context: CommandContext, prefix: bytes, budget: int) -> int:
+    """Remove up to `budget` objects of an account that other rows of the shard depend on.
+
+    Returns the unused budget, which is positive only if no such object remains.
+    """
+    txn, now_ms = context.txn, context.now_ms
     start = keys.message_record(prefix)
     for key, value in islice(txn.scan(start, keys.prefix_end(start[:-8])), budget):
         message = record_pb2.MessageRecord.FromString(value)
@@ -77,16 +94,7 @@ def clear(context: CommandContext, prefix: bytes) -> bool:
         txn.delete(key)
         budget -= 1
     budget = uploads.clear(txn, prefix, now_ms, budget)
-    budget = document_rows.clear(txn, prefix, budget)
-    if budget <= 0:
-        return True
-    txn.delete_range(*keys.account_rows(prefix))
-    # Deleted by key as well, so that watchers of this key are notified.
-    txn.delete(keys.account_record(prefix))
-    tombstone = txn.edit(keys.tombstone(prefix), record_pb2.AccountTombstone)
-    assert tombstone is not None
-    tombstone.clearing = False
-    return False
+    return document_rows.clear(txn, prefix, budget)
 
 
 def read_tombstone(txn: Transaction, prefix: bytes) -> record_pb2.AccountTombstone | None:

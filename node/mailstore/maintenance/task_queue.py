@@ -15,9 +15,10 @@ from __future__ import annotations
 from itertools import islice
 from typing import TypeAlias
 
-from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1 import command_pb2, split_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import Transaction
 
 TaskKind: TypeAlias = "command_pb2.ChoreKind.ValueType"
@@ -52,6 +53,9 @@ def list_due_commands(view: View, now_ms: int, count: int) -> list[command_pb2.C
     free = view.scan(keys.free_body(0), keys.free_body(now_ms + 1))
     if len(commands) < count and next(free, None) is not None:
         commands.append(command_pb2.Command(collect_bodies=command_pb2.CollectBodies()))
+    is_pruning = ownership.read_split(view).phase == split_pb2.SPLIT_PHASE_PRUNING
+    if len(commands) < count and is_pruning:
+        commands.append(command_pb2.Command(split=split_pb2.SplitCommand(prune=True)))
     return commands
 
 

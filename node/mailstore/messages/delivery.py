@@ -14,6 +14,7 @@ from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.messages import blobs, messages
 from mailraft.node.mailstore.messages.messages import NewMessageContent
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext
 
 
@@ -58,6 +59,7 @@ def _deliver_one(
 ) -> None:
     account_id, request_id = recipient.account_id, command.request_id
     prefix = account_key_prefix(account_id)
+    ownership.check_owned(context.txn, account_id)
     name = account_id.encode()
     fingerprint = recipient.fingerprint or command.fingerprint
     if recipient.HasField("incarnation"):

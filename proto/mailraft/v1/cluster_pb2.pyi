@@ -287,6 +287,7 @@ class Shard(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     CONFIGURATION_VERSION_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     configuration_version: _builtins.int
     """The version of the shard's Raft configuration, which increases when its replicas change."""
@@ -298,6 +299,10 @@ class Shard(_message.Message):
         Absent if no leader is known.
         """
 
+    @_builtins.property
+    def origin(self) -> Global___ShardOrigin:
+        """Set if the shard was split off another one (feature level 5)."""
+
     def __init__(
         self,
         *,
@@ -305,14 +310,47 @@ class Shard(_message.Message):
         replicas: _abc.Iterable[Global___Replica] | None = ...,
         leader: Global___LeaderHint | None = ...,
         configuration_version: _builtins.int = ...,
+        origin: Global___ShardOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["leader", b"leader", "origin", b"origin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration_version", b"configuration_version", "id", b"id", "leader", b"leader", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration_version", b"configuration_version", "id", b"id", "leader", b"leader", "origin", b"origin", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Shard: _TypeAlias = Shard  # noqa: Y015
+
+@_typing.final
+class ShardOrigin(_message.Message):
+    """The split that created a shard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_SHARD_FIELD_NUMBER: _builtins.int
+    SPLIT_SLOT_FIELD_NUMBER: _builtins.int
+    SPLIT_INDEX_FIELD_NUMBER: _builtins.int
+    SPLIT_TIME_MS_FIELD_NUMBER: _builtins.int
+    parent_shard: _builtins.int
+    split_slot: _builtins.int
+    """The shard received all slots of its parent from this one upwards."""
+    split_index: _builtins.int
+    """The index of the entry in the parent's log that committed the split, and the time of it."""
+    split_time_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        parent_shard: _builtins.int = ...,
+        split_slot: _builtins.int = ...,
+        split_index: _builtins.int = ...,
+        split_time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["parent_shard", b"parent_shard", "split_index", b"split_index", "split_slot", b"split_slot", "split_time_ms", b"split_time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardOrigin: _TypeAlias = ShardOrigin  # noqa: Y015
 
 @_typing.final
 class Replica(_message.Message):

@@ -209,6 +209,9 @@ class FakeClusterView:
     def members(self, _group: GroupId) -> Configuration | None:
         return self._node.cluster.configuration
 
+    def is_split_off(self, group: int) -> bool:
+        return False
+
     def is_new(self, replica: ReplicaId) -> bool:
         return replica not in self._node.adopted_replicas
 

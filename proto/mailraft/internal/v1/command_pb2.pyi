@@ -14,6 +14,7 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from mailraft.internal.v1 import cold_pb2 as _cold_pb2
 from mailraft.internal.v1 import record_pb2 as _record_pb2
+from mailraft.internal.v1 import split_pb2 as _split_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -152,6 +153,7 @@ class Command(_message.Message):
     DERIVE_AGAIN_FIELD_NUMBER: _builtins.int
     WRITE_DOCUMENTS_FIELD_NUMBER: _builtins.int
     RECORD_LOGIN_FIELD_NUMBER: _builtins.int
+    SPLIT_FIELD_NUMBER: _builtins.int
     COLD_FIELD_NUMBER: _builtins.int
     RESET_REQUEST_COUNT_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
@@ -236,6 +238,8 @@ class Command(_message.Message):
     @_builtins.property
     def record_login(self) -> Global___RecordLogin: ...
     @_builtins.property
+    def split(self) -> _split_pb2.SplitCommand: ...
+    @_builtins.property
     def cold(self) -> _cold_pb2.ColdCommand: ...
     @_builtins.property
     def reset_request_count(self) -> Global___ResetRequestCount: ...
@@ -275,14 +279,15 @@ class Command(_message.Message):
         derive_again: Global___DeriveAgain | None = ...,
         write_documents: Global___WriteDocuments | None = ...,
         record_login: Global___RecordLogin | None = ...,
+        split: _split_pb2.SplitCommand | None = ...,
         cold: _cold_pb2.ColdCommand | None = ...,
         reset_request_count: Global___ResetRequestCount | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "split", b"split", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "split", b"split", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "cold", "reset_request_count"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -1721,6 +1726,7 @@ class Reply(_message.Message):
     LOGIN_FIELD_NUMBER: _builtins.int
     DOCUMENTS_FIELD_NUMBER: _builtins.int
     COLD_FIELD_NUMBER: _builtins.int
+    SPLIT_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     @_builtins.property
@@ -1756,6 +1762,8 @@ class Reply(_message.Message):
     @_builtins.property
     def cold(self) -> _cold_pb2.ColdOutcome: ...
     @_builtins.property
+    def split(self) -> _split_pb2.SplitRecord: ...
+    @_builtins.property
     def state(self) -> Global___AccountState:
         """The state of the account after the command, for commands that concern one account."""
 
@@ -1779,13 +1787,14 @@ class Reply(_message.Message):
         login: Global___LoginOutcome | None = ...,
         documents: Global___DocumentsOutcome | None = ...,
         cold: _cold_pb2.ColdOutcome | None = ...,
+        split: _split_pb2.SplitRecord | None = ...,
         state: Global___AccountState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "split", b"split", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "format", b"format", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "format", b"format", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "split", b"split", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["refusal", "account", "mailbox", "deliver", "append", "barrier", "changed", "mapped", "expunged", "undeleted", "deleted", "chore", "upload", "login", "documents", "cold"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["refusal", "account", "mailbox", "deliver", "append", "barrier", "changed", "mapped", "expunged", "undeleted", "deleted", "chore", "upload", "login", "documents", "cold", "split"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 

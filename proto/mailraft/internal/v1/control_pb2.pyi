@@ -10,6 +10,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from mailraft.internal.v1 import raft_pb2 as _raft_pb2
+from mailraft.internal.v1 import split_pb2 as _split_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -167,6 +168,9 @@ class ReplicaReport(_message.Message):
     FETCHING_FIELD_NUMBER: _builtins.int
     AMNESIC_FIELD_NUMBER: _builtins.int
     RETAINED_ENTRIES_FIELD_NUMBER: _builtins.int
+    SPLIT_FIELD_NUMBER: _builtins.int
+    FORK_TOKEN_FIELD_NUMBER: _builtins.int
+    FORK_COPIED_BYTES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica_id: _builtins.int
     stopped: _builtins.bool
@@ -191,6 +195,9 @@ class ReplicaReport(_message.Message):
     """
     retained_entries: _builtins.int
     """For a witness: the number of log entries that it keeps."""
+    fork_token: _builtins.int
+    """The token of the fork for `split.child` once it is complete and durable, and otherwise 0."""
+    fork_copied_bytes: _builtins.int
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The configuration that is in effect on this replica, whether or not it is committed."""
@@ -202,6 +209,10 @@ class ReplicaReport(_message.Message):
     @_builtins.property
     def differing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The replicas of the group whose state was found to diverge from that of their peers."""
+
+    @_builtins.property
+    def split(self) -> _split_pb2.SplitRecord:
+        """The applied state of splits. Absent for a witness, and if the shard was never part of a split."""
 
     def __init__(
         self,
@@ -222,10 +233,13 @@ class ReplicaReport(_message.Message):
         fetching: _builtins.bool = ...,
         amnesic: _builtins.bool = ...,
         retained_entries: _builtins.int = ...,
+        split: _split_pb2.SplitRecord | None = ...,
+        fork_token: _builtins.int = ...,
+        fork_copied_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "split", b"split"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "differing", b"differing", "fetching", b"fetching", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "retained_entries", b"retained_entries", "size_bytes", b"size_bytes", "stopped", b"stopped", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "differing", b"differing", "fetching", b"fetching", "fork_copied_bytes", b"fork_copied_bytes", "fork_token", b"fork_token", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "retained_entries", b"retained_entries", "size_bytes", b"size_bytes", "split", b"split", "stopped", b"stopped", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -340,3 +354,46 @@ class HandOverResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HandOverResponse: _TypeAlias = HandOverResponse  # noqa: Y015
+
+@_typing.final
+class ChangeSplitRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    @_builtins.property
+    def command(self) -> _split_pb2.SplitCommand: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        command: _split_pb2.SplitCommand | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeSplitRequest: _TypeAlias = ChangeSplitRequest  # noqa: Y015
+
+@_typing.final
+class ChangeSplitResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPLIT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def split(self) -> _split_pb2.SplitRecord: ...
+    def __init__(
+        self,
+        *,
+        split: _split_pb2.SplitRecord | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["split", b"split"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["split", b"split"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeSplitResponse: _TypeAlias = ChangeSplitResponse  # noqa: Y015

@@ -34,6 +34,11 @@ class ControlServiceStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.ChangeSplit = channel.unary_unary(
+                '/mailraft.internal.v1.ControlService/ChangeSplit',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_control__pb2.ChangeSplitRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_control__pb2.ChangeSplitResponse.FromString,
+                _registered_method=True)
         self.Report = channel.unary_unary(
                 '/mailraft.internal.v1.ControlService/Report',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_control__pb2.ReportRequest.SerializeToString,
@@ -53,6 +58,14 @@ class ControlServiceStub:
 
 class ControlServiceServicer:
     """Missing associated documentation comment in .proto file."""
+
+    def ChangeSplit(self, request, context):
+        """Proposes a step of a split at the leader of the parent, and returns the resulting state. It
+        fails with JOB_CONFLICT if a commit does not match the parent's members or the leader's fork.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def Report(self, request, context):
         """Returns the status of the node and of its replicas.
@@ -83,6 +96,11 @@ class ControlServiceServicer:
 
 def add_ControlServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'ChangeSplit': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeSplit,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_control__pb2.ChangeSplitRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_control__pb2.ChangeSplitResponse.SerializeToString,
+            ),
             'Report': grpc.unary_unary_rpc_method_handler(
                     servicer.Report,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_control__pb2.ReportRequest.FromString,
@@ -108,6 +126,33 @@ def add_ControlServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class ControlService:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def ChangeSplit(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.ControlService/ChangeSplit',
+            mailraft_dot_internal_dot_v1_dot_control__pb2.ChangeSplitRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_control__pb2.ChangeSplitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def Report(request,

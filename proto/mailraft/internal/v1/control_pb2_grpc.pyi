@@ -33,6 +33,10 @@ class ControlServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ControlServiceAsyncStub: ...
+    ChangeSplit: _grpc.UnaryUnaryMultiCallable[_control_pb2.ChangeSplitRequest, _control_pb2.ChangeSplitResponse]
+    """Proposes a step of a split at the leader of the parent, and returns the resulting state. It
+    fails with JOB_CONFLICT if a commit does not match the parent's members or the leader's fork.
+    """
     Report: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportRequest, _control_pb2.ReportResponse]
     """Returns the status of the node and of its replicas."""
     ChangeMembers: _grpc.UnaryUnaryMultiCallable[_control_pb2.ChangeMembersRequest, _control_pb2.ChangeMembersResponse]
@@ -50,6 +54,10 @@ class ControlServiceStub:
 @_typing.type_check_only
 class ControlServiceAsyncStub(ControlServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    ChangeSplit: _aio.UnaryUnaryMultiCallable[_control_pb2.ChangeSplitRequest, _control_pb2.ChangeSplitResponse]  # type: ignore[assignment]
+    """Proposes a step of a split at the leader of the parent, and returns the resulting state. It
+    fails with JOB_CONFLICT if a commit does not match the parent's members or the leader's fork.
+    """
     Report: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportRequest, _control_pb2.ReportResponse]  # type: ignore[assignment]
     """Returns the status of the node and of its replicas."""
     ChangeMembers: _aio.UnaryUnaryMultiCallable[_control_pb2.ChangeMembersRequest, _control_pb2.ChangeMembersResponse]  # type: ignore[assignment]
@@ -65,6 +73,16 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """
 
 class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def ChangeSplit(
+        self,
+        request: _control_pb2.ChangeSplitRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ChangeSplitResponse, _abc.Awaitable[_control_pb2.ChangeSplitResponse]]:
+        """Proposes a step of a split at the leader of the parent, and returns the resulting state. It
+        fails with JOB_CONFLICT if a commit does not match the parent's members or the leader's fork.
+        """
+
     @_abc_1.abstractmethod
     def Report(
         self,

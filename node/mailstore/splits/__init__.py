@@ -1,0 +1,1 @@
+"""The replicated state of shard splits: ownership of slots, the steps of a split, and pruning."""
