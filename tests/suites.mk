@@ -204,6 +204,10 @@ disasters: $(VENV) ## simulate combined disasters, recovery and backups (SEEDS, 
 	@$(BIN)/python -m tests.sim.disasters.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS) \
 		$(if $(WITNESS),--witness) $(if $(BUCKET),--bucket)
 
+.PHONY: split-sim
+split-sim: $(VENV) ## simulate shard splits with crashes, lost disks and forced recoveries (SEEDS, SEED0)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.splits.run --seeds $(SEEDS) --seed0 $(SEED0) --workers $(WORKERS)
+
 .PHONY: readers
 readers: $(VENV) ## check random API calls against a model while processes are killed (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.readers.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

@@ -100,6 +100,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.ReplicaReport.split": SPLITS,
         "mailraft.internal.v1.ReplicaReport.fork_token": SPLITS,
         "mailraft.internal.v1.ReplicaReport.fork_copied_bytes": SPLITS,
+        "mailraft.internal.v1.SurveyResponse.is_splitting": SPLITS,
         "mailraft.v1.Shard.origin": SPLITS,
         "mailraft.internal.v1.Command.set_password": LOGINS,
         "mailraft.internal.v1.Command.set_alias": LOGINS,

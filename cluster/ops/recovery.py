@@ -34,6 +34,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus import forcing
 from mailraft.node.engine.files.quarantine import QUARANTINE_DIRECTORY
+from mailraft.node.recovery import parent_copy
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials
@@ -173,6 +174,12 @@ class RecoveryPlan:
     # The copies that could not be read, with their nodes.
     unread: Sequence[tuple[int, pb.UnreadCopies]] = ()
     kept: Sequence[tuple[int, str]] = ()  # The copies that nodes keep until an operator drops them.
+    has_splits: bool = False  # A recovery may reveal a child that needs a recovery too.
+
+    def awaits_parent(self, group: GroupId) -> bool:
+        """Return whether a group was split off one that this plan recovers."""
+        parents = {each.group for each in self.recoverable} - {META_GROUP}
+        return any(s.id == group and s.origin.parent_shard in parents for s in self.map.shards)
 
     @property
     def recoverable(self) -> list[LostGroup]:
@@ -240,6 +247,8 @@ def plan(cluster_map: cluster_pb2.ClusterMap, surveys: Surveys) -> RecoveryPlan:
         [node.id for node in members if node.id not in surveys],
         [(node, each) for node in sorted(surveys) for each in surveys[node].unread],
         [(node, each) for node in sorted(surveys) for each in surveys[node].kept],
+        any(each.HasField("origin") for each in groups)
+        or any(surveys[n].is_splitting for n in surveys),
     )
 
 
@@ -313,7 +322,9 @@ def describe_condition(copy: pb.SurveyedReplica, generation: int) -> str:
 
     `generation` is the number of forced recoveries that its group has had.
     """
-    if copy.copy:
+    if copy.copy == parent_copy.COPY_NAME:
+        words = ["is in its parent shard, without the writes since the split"]
+    elif copy.copy:
         words = ["quarantined"]
     elif copy.stopped:
         words = ["quarantined" if copy.set_aside else "stopped"]

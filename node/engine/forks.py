@@ -19,6 +19,7 @@ from mailraft.node.common.interfaces import (
     InstallSnapshot,
     LogBase,
     ReplaceReplicaId,
+    ReplicaId,
     SaveHardState,
     TruncateLog,
     Write,
@@ -83,6 +84,9 @@ class Forks:
         self._backend, self._generations = backend, generations
         self._get_state, self._write = get_state, write
         self.by_parent: dict[GroupId, ForkRecord] = {}
+        self.recovering: set[GroupId] = set()  # These parents have a fork without a split.
+        # The forks that have become replicas. The owner of the store takes and opens them.
+        self.new_replicas: list[tuple[GroupId, ReplicaId]] = []
 
     def load(self) -> None:
         """Read the records of all forks from the store."""
@@ -137,12 +141,18 @@ class Forks:
             self._write(batch)
             del self.by_parent[parent]
 
-    def commit(self, parent: GroupId, commit: CommitFork, *, quarantined: bool) -> None:
-        """Make a complete fork a replica of the child without a log entry, to recover the child."""
+    def mark_forced(self, parent: GroupId) -> None:
+        """Record that a replica will apply entries that are not known to be committed."""
+        if (fork := self.by_parent.get(parent)) is not None:
+            fork.is_forced = True
+            self._save(self._backend.batch(), parent, fork)
+
+    def commit(self, parent: GroupId, commit: CommitFork) -> None:
+        """Make a complete fork a quarantined replica of the child, which can then be forced."""
         fork, batch = self.by_parent[parent], self._backend.batch()
         assert is_complete(fork)
         assert fork.child == commit.child
-        self._add_child(batch, self._get_state(parent), fork, commit, quarantined=quarantined)
+        self._add_child(batch, self._get_state(parent), fork, commit, quarantined=True)
         self._write(batch)
         del self.by_parent[parent]
 
@@ -161,7 +171,7 @@ class Forks:
         # A fork that the entry does not name may be on a disk that replaces a lost one. The replica
         # of the child on that disk may have voted, so the new one must rejoin instead.
         if fork.child == commit.child and fork.token in commit.tokens and is_complete(fork):
-            self._add_child(batch, state, fork, commit, quarantined=False)
+            self._add_child(batch, state, fork, commit, quarantined=fork.is_forced)
         else:
             self._delete(batch, state.group, fork)
         return True
@@ -192,6 +202,7 @@ class Forks:
         ):
             execute_write(self._backend, self._generations, batch, state, write)
         batch.delete(keys.META, keys.fork_record(parent.group))
+        self.new_replicas.append((child, replica))
 
     def _delete(self, batch: WriteBatchBuilder, parent: GroupId, fork: ForkRecord) -> None:
         batch.delete(keys.META, keys.fork_record(parent))

@@ -37,7 +37,7 @@ from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError
 from mailraft.node.peers.identity import require_node_certificate
-from mailraft.node.recovery import witness_log
+from mailraft.node.recovery import parent_copy, witness_log
 from mailraft.node.recovery.copy_import import ImportedCopy, import_copy, neutralize_configuration
 from mailraft.node.recovery.witness_log import WitnessLogSource, WitnessTail
 from mailraft.node.repair.copies import KeptCopies, UnreadableCopyError
@@ -73,6 +73,7 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         self._view, self._runtime, self._hosting = view, runtime, hosting
         self._copies, self._version = copies, version
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
+        self._parents = parent_copy.ParentCopies(view, runtime, hosting)
         self._importing: set[GroupId] = set()
 
     async def Survey(  # noqa: N802  # the name of the RPC
@@ -124,9 +125,11 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             version=self._version,
             epoch=self._view.epoch,
             replicas=[self._survey_replica(each) for each in self._replicas.values()],
-            copies=result.copies,
+            copies=[*result.copies, *self._parents.survey()],
             unread=result.unread,
             kept=self._copies.kept_names,
+            is_splitting=bool(self._store.forks.by_parent)
+            or not all(map(self._view.members, self._replicas)),
         )
 
     async def force_group(
@@ -318,6 +321,8 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
             raise errors.JobConflictError(f"a copy of shard {group} is already being imported")
         self._importing.add(group)
         try:
+            if request.copy == parent_copy.COPY_NAME:
+                request = await self._fork_parent(group)
             imported = await self._import(request, tail)
             try:
                 result = await self._run_between_steps(
@@ -341,6 +346,24 @@ class RecoveryService(recovery_service_pb2_grpc.RecoveryServiceServicer):
         if imported.lost_bodies:
             log.error("shard %d: %d bodies could not be read", group, imported.lost_bodies)
         return result, imported.lost_bodies
+
+    async def _fork_parent(self, group: GroupId) -> recovery_service_pb2.ForceRequest:
+        """Create a quarantined replica from its parent, and return the request that forces it."""
+
+        def begin() -> GroupId:
+            self._require_no_leader(group)
+            if group in self._replicas and self._store.measure_extent(group).last_term:
+                self._keep_copy(group)
+            return self._parents.begin(group)
+
+        parent = await self._run_between_steps(begin)
+        try:
+            await self._parents.copy(parent)
+            await self._run_between_steps(lambda: self._parents.adopt(group))
+        finally:
+            self._parents.end(parent)
+        index, term, _ = self._store.applied(group)
+        return recovery_service_pb2.ForceRequest(group=group, last_index=index, last_term=term)
 
     async def _import(
         self, request: recovery_service_pb2.ForceRequest, tail: WitnessTail | None

@@ -18,6 +18,7 @@ from mailraft.node.common.interfaces import (
     META_GROUP,
     ApplyWrite,
     ClusterView,
+    CommitFork,
     Configuration,
     GroupId,
     LogCorruptError,
@@ -73,8 +74,9 @@ class ReplicaManager:
 
         Nothing is removed, because the map that a node starts with may be stale.
         """
+        stored = self._stored_replicas()
         for group, (replica, configuration) in self._placements().items():
-            stored_replica = self._stored_replicas().get(group)
+            stored_replica = stored.get(group)
             if stored_replica is None and not self._awaits_fork(group, replica):
                 self._create(group, replica, configuration)
             elif stored_replica != replica and self._view.is_new(replica):
@@ -109,8 +111,9 @@ class ReplicaManager:
                 " ".join(map(str, sorted(pending_removal))),
             )
         self.pending_removal = frozenset(pending_removal)
+        stored = self._stored_replicas()
         for group, (replica, configuration) in placed.items():
-            if group not in self._stored_replicas() and not self._awaits_fork(group, replica):
+            if group not in stored and not self._awaits_fork(group, replica):
                 self._create(group, replica, configuration)
                 self._open(group, replica)
         self.awaited_forks = frozenset(placed.keys() - self._stored_replicas().keys())
@@ -137,8 +140,7 @@ class ReplicaManager:
         self._host.remove_group(group)
         before = self._replicas.pop(group)
         before.stop("this replica was forced to become the only voter of its shard")
-        # The rest of the log may commit a split that the lost replicas committed differently.
-        self._store.forks.drop(group)
+        self._store.forks.mark_forced(group)
         self._apply_all(group, before.machine, stored)
         first = forcing.first_index(forcing.count_forced_recoveries(configuration.version))
         effects = (
@@ -147,13 +149,18 @@ class ReplicaManager:
         applied = ApplyWrite(group, first, stored.hard_state.term + 1, effects)
         self._store.write([*forcing.build_writes(group, stored), applied])
         self._open(group, replica)
-        self.on_split_changed()
+        self._follow_split(self._replicas[group])
         return configuration
 
     def force_with_copy(self, group: GroupId, copy: Iterable[Write]) -> Configuration:
         """Replace the local replica's data with an imported copy, and make it the only voter."""
         self._store.write(copy)
         return self.force(group)
+
+    def adopt_fork(self, parent: GroupId, commit: CommitFork) -> None:
+        """Make a complete fork a quarantined replica. Call this only between Raft steps."""
+        self._store.forks.commit(parent, commit)
+        self._open(*self._store.forks.new_replicas.pop())
 
     def create_placeholder(
         self, group: GroupId, replica: ReplicaId, configuration: Configuration
@@ -269,10 +276,10 @@ class ReplicaManager:
         # A follower that skipped the commit with a snapshot would have no copy of the child. With a
         # witness, that could leave the child's mail on a single disk.
         self._host.hold_log(replica.group, is_held=is_committed)
-        child = record.child
-        if is_committed and child not in self._replicas and child in self._stored_replicas():
+        while self._store.forks.new_replicas:
+            child, child_replica = self._store.forks.new_replicas.pop()
             log.info("shard %d was split off shard %d", child, replica.group)
-            self._open(child, self._stored_replicas()[child])
+            self._open(child, child_replica)
             self._host.hasten_first_election(now_s(), child, replica.group)
             self._runtime.notify_pending(child)
         self.on_split_changed()

@@ -122,7 +122,8 @@ class Splitter:
                 await self.propose(replica, step, now_s() + STEP_DEADLINE_S)
             return True
         if record.phase != split_pb2.SPLIT_PHASE_COPYING:
-            self._forks.drop(group)
+            if group not in self._forks.recovering:
+                self._forks.drop(group)
             self._durable_tokens.pop(group, None)
             return False
         fork = self._forks.by_parent.get(group)

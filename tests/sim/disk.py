@@ -19,7 +19,6 @@ from mailraft.node.engine.errors import (
     FileDamagedError,
     StoreClosedError,
 )
-from mailraft.node.engine.generations import Generations
 from mailraft.node.engine.records import ReplicaMetadata, StoreIdentity
 from mailraft.node.engine.store import Store
 
@@ -64,10 +63,7 @@ class SimDisk(Store):
         """
         crashed, self._memory = self._memory, self._memory.after_crash(survive_bytes)
         crashed.close()
-        self._backend = self._memory
-        self._groups = {}
-        self._generations = Generations(self._memory)
-        self._failed = None
+        Store.__init__(self, self._memory, self._watermark)
         self.claim(self._identity, location=f"disk of node {self._identity.node}")
 
     def holds_durably(self, group: int, index: int, term: int) -> bool:

@@ -231,7 +231,11 @@ def _print_plan(session: CommandSession, plan: RecoveryPlan) -> None:
     typer.echo(_LOSS_EXPLANATION)
     for lost in plan.lost:
         name = describe.format_shard_name(lost.group)
-        if lost.survivor is None:
+        if lost.survivor is None and plan.awaits_parent(lost.group):
+            typer.echo(
+                f"{name} has no copy, but the shard that it was split off may still have one."
+            )
+        elif lost.survivor is None:
             has_witness = any(is_witness(each.replica_id) for each in lost.copies)
             cause = "a witness stores no mailboxes" if has_witness else "no replica is left"
             typer.echo(f"{name} is lost: {cause}. Restore its accounts from a backup.")
@@ -308,6 +312,8 @@ async def _start_rebalance(session: CommandSession) -> str:
 
 def _print_next_steps(plan: RecoveryPlan, lost_bodies: int, *, repair_packs: bool) -> None:
     steps = []
+    if plan.has_splits:
+        steps.append("mailraft unsafe recover, again, because a split may have left another shard")
     if repair_packs:
         steps.append("mailraft restore packs, because cold bodies may be missing from their packs")
     if lost_bodies:

@@ -60,6 +60,8 @@ def _commit(
     context: CommandContext, record: split_pb2.SplitRecord, step: split_pb2.SplitCommand
 ) -> None:
     commit = step.commit
+    if record.phase != split_pb2.SPLIT_PHASE_COMMITTED:
+        record.retained_last_slot = record.last_slot
     record.phase, record.pruned_before = split_pb2.SPLIT_PHASE_COMMITTED, b""
     record.split_index, record.split_time_ms = context.entry_index, context.now_ms
     record.child_version, record.child_voters[:] = commit.child_version, sorted(commit.child_voters)

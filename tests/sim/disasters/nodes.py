@@ -209,6 +209,9 @@ class FakeClusterView:
     def members(self, _group: GroupId) -> Configuration | None:
         return self._node.cluster.configuration
 
+    def list_children(self, group: int) -> dict[int, int]:
+        return {}
+
     def is_split_off(self, group: int) -> bool:
         return False
 

@@ -51,10 +51,13 @@ class SurveyResponse(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     UNREAD_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
+    IS_SPLITTING_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     epoch: _builtins.int
     """The epoch of the cluster map that the node uses."""
+    is_splitting: _builtins.bool
+    """The node has a fork, or a replica that its cluster map does not know yet."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___SurveyedReplica]: ...
     @_builtins.property
@@ -77,10 +80,11 @@ class SurveyResponse(_message.Message):
         copies: _abc.Iterable[Global___SurveyedReplica] | None = ...,
         unread: _abc.Iterable[Global___UnreadCopies] | None = ...,
         kept: _abc.Iterable[_builtins.str] | None = ...,
+        is_splitting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "epoch", b"epoch", "kept", b"kept", "node_id", b"node_id", "replicas", b"replicas", "unread", b"unread", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "epoch", b"epoch", "is_splitting", b"is_splitting", "kept", b"kept", "node_id", b"node_id", "replicas", b"replicas", "unread", b"unread", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -66,6 +66,7 @@ class SplitRecord(_message.Message):
     CHILD_VERSION_FIELD_NUMBER: _builtins.int
     CHILD_VOTERS_FIELD_NUMBER: _builtins.int
     PRUNED_BEFORE_FIELD_NUMBER: _builtins.int
+    RETAINED_LAST_SLOT_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     first_slot: _builtins.int
     """The shard owns no slot outside this inclusive range, whatever a cluster map says."""
@@ -85,6 +86,8 @@ class SplitRecord(_message.Message):
     """From the commit onwards: the first configuration of the child."""
     pruned_before: _builtins.bytes
     """While pruning: no row of a foreign account sorts before this key."""
+    retained_last_slot: _builtins.int
+    """While committed: the shard still has all rows of the slots up to this one."""
     @_builtins.property
     def child_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -101,10 +104,11 @@ class SplitRecord(_message.Message):
         child_version: _builtins.int = ...,
         child_voters: _abc.Iterable[_builtins.int] | None = ...,
         pruned_before: _builtins.bytes = ...,
+        retained_last_slot: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["child", b"child", "child_version", b"child_version", "child_voters", b"child_voters", "first_slot", b"first_slot", "format", b"format", "last_slot", b"last_slot", "phase", b"phase", "pruned_before", b"pruned_before", "split_index", b"split_index", "split_slot", b"split_slot", "split_time_ms", b"split_time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["child", b"child", "child_version", b"child_version", "child_voters", b"child_voters", "first_slot", b"first_slot", "format", b"format", "last_slot", b"last_slot", "phase", b"phase", "pruned_before", b"pruned_before", "retained_last_slot", b"retained_last_slot", "split_index", b"split_index", "split_slot", b"split_slot", "split_time_ms", b"split_time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -223,6 +227,7 @@ class ForkRecord(_message.Message):
     COPIED_FAMILIES_FIELD_NUMBER: _builtins.int
     NEXT_KEY_FIELD_NUMBER: _builtins.int
     COPIED_BYTES_FIELD_NUMBER: _builtins.int
+    IS_FORCED_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     child: _builtins.int
     generation: _builtins.int
@@ -233,6 +238,10 @@ class ForkRecord(_message.Message):
     """The number of column families that are copied, and the next key of the following one."""
     next_key: _builtins.bytes
     copied_bytes: _builtins.int
+    is_forced: _builtins.bool
+    """The parent is being forced. The rest of its log may commit a split that the lost replicas
+    committed differently, so the resulting replica starts in quarantine.
+    """
     def __init__(
         self,
         *,
@@ -243,10 +252,11 @@ class ForkRecord(_message.Message):
         copied_families: _builtins.int = ...,
         next_key: _builtins.bytes = ...,
         copied_bytes: _builtins.int = ...,
+        is_forced: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["child", b"child", "copied_bytes", b"copied_bytes", "copied_families", b"copied_families", "format", b"format", "generation", b"generation", "next_key", b"next_key", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["child", b"child", "copied_bytes", b"copied_bytes", "copied_families", b"copied_families", "format", b"format", "generation", b"generation", "is_forced", b"is_forced", "next_key", b"next_key", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
