@@ -19,7 +19,7 @@ from mailraft.node.consensus import messages
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.settings import RaftSettings
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import INITIAL_INDEX, Store
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.recovery.witness_log import read_local_log
 from mailraft.node.repair.copies import KeptCopies
@@ -124,6 +124,10 @@ class RunningNode:
 
     def _send(self, peer, frame):
         owner, link = self.owner, (self.number, peer)
+        for each in self.replicas():
+            if each.group > 1 and each.applied_index == INITIAL_INDEX:
+                assert self.store.is_lost(each.group), "an empty child can vote"
+                owner.empty_children.add(each.group)
         if session := owner.sessions.get(link):
             received = messages.FrameReceived(self.number, session, frame)
             at_s = max(owner.arrivals_s.get(link, 0), now_s()) + owner.rng.uniform(0.0002, 0.004)
@@ -168,6 +172,7 @@ class SplitCluster:
         self.settings = RaftSettings(compaction=CompactionLimits(rng.choice((4, 16, 10_000))))
         self.map_delays_s = rng.choice(((0.05,), (0.05, 0.3, 1.5)))
         self.running, self.saved_maps, self.sessions, self.arrivals_s = {}, {}, {}, {}
+        self.empty_children = set()  # The children that had a full replica without a fork.
         self._isolated, self._session_numbers = set(), itertools.count(1)
 
     def start(self, number):

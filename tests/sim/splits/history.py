@@ -186,13 +186,24 @@ class _History:
             await committing
         if split.record is not None:
             await self._wait_until_caught_up(split.child)
+            self._check_forks_used(split)
             await self._retry(split.finish)
             self.counts["splits"] += 1
+
+    def _check_forks_used(self, split):
+        """Assert that the child never depended on fewer disks than it had to."""
+        if not self.counts["lost disks"] and not self.counts["disasters"]:
+            assert split.child not in self.cluster.empty_children, "a fork was not used"
 
     async def _commit(self, split, tokens):
         async def attempt():
             nonlocal tokens
             known, tokens = tokens, None
+            if known is None:  # The outcome of the last attempt is unknown.
+                record = await split.propose(begin={"split_slot": split.slot})
+                if record.phase == split_pb2.SPLIT_PHASE_COMMITTED:
+                    split.record = record
+                    return
             await split.commit(known)
 
         await self._retry(attempt)
