@@ -397,7 +397,8 @@ class LocalCluster:
             return f"no response from node {', '.join(unreachable)}"
         led = find_leaders(maps)
         leaderless = [str(shard.id) for shard in self.map.shards if shard.id not in led]
-        return f"no leader in shard {', '.join(leaderless)}" if leaderless else ""
+        more = f" and {len(leaderless) - 16} more" if leaderless[16:] else ""
+        return f"no leader in shard {', '.join(leaderless[:16])}{more}" if leaderless else ""
 
     def _create_node_pool(self) -> NodePool:
         return NodePool(self.map, self.credentials(), FAST_RECONNECT, router=self.router_address)

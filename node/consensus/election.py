@@ -13,6 +13,7 @@ from mailraft.node.common.interfaces import ReplicaId
 from mailraft.node.consensus.heartbeat import PeerStates
 from mailraft.node.consensus.promise import LeaseId, VotePromise
 from mailraft.node.consensus.raft import CANDIDATE, FOLLOWER, LEADER, Raft, RaftNode, environment
+from mailraft.node.consensus.round_pacing import ELECTION_S, RoundTurn
 
 _IMMEDIATELY = -1.0  # A negative delay, which makes the deadline expire immediately.
 # The followers acknowledge one heartbeat, and so their promises expire, up to this far apart.
@@ -28,7 +29,7 @@ class Election:
 
     def __init__(self, raft: Raft, peers: PeerStates, promise: VotePromise) -> None:
         self._raft, self._settings, self._peers = raft, raft.settings, peers
-        self._promise = promise
+        self._promise, self._turn = promise, RoundTurn(peers.rounds, ELECTION_S)
         self._votes: set[ReplicaId] = set()
         self._votes_term = -1
         self._pre_votes: set[ReplicaId] = set()
@@ -132,7 +133,10 @@ class Election:
         elif deadline_s >= environment.now or (raft.other_nodes and not raft.connected_nodes):
             raft.election_deadline = deadline_s
         elif not (self._pre_vote_won or self._transfer) and raft.other_nodes:
-            self._request_pre_votes()
+            if wait_s := self._turn.request(environment.now):
+                self.schedule_in(wait_s)
+            else:
+                self._request_pre_votes()
         else:
             self._pre_vote_won = False
 

@@ -108,7 +108,7 @@ class RaftGroup:
         self.reads = ReadIndexTracker(self.raft, self.followers)
         self.transfers = LeadershipTransfer(self.raft, self.followers, self.lease)
         self.membership = Membership(self.raft, self.followers, self.lease)
-        self.rejoin = Rejoin(self.raft, self.appends, self.followers)
+        self.rejoin = Rejoin(self.raft, self.appends, self.followers, peers.rounds)
         self.witness = (
             Witness(self.raft, self.followers, self.transfers) if self.raft.is_witness else None
         )
@@ -306,6 +306,8 @@ class RaftGroup:
             log_s = (
                 self.witness.discard_deadline_s() if self.witness else self.applying.deadline_s()
             )
+            if self.raft.other_nodes and not self.raft.connected_nodes:
+                return log_s  # It cannot campaign before a peer connects, which is an event.
             return min(self.election.deadline_s(), log_s)
         return (
             self.followers.step_down_deadline_s()

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number
 from mailraft.node.consensus.messages import NodeNumber
+from mailraft.node.consensus.round_pacing import RoundQueue
 
 NEVER_S = float("-inf")
 # How long a follower withholds its vote after a heartbeat. This is not a setting, because a
@@ -186,6 +187,7 @@ class PeerStates:
 
     def __init__(self) -> None:
         self.up: set[NodeNumber] = set()  # The peers whose streams are open.
+        self.rounds = RoundQueue()
         self.full: set[NodeNumber] = set()  # The peers whose last heartbeat reported a full disk.
         self.outgoing: dict[NodeNumber, OutgoingHeartbeats] = {}
         self.incoming: dict[NodeNumber, IncomingHeartbeats] = {}

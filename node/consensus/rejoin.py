@@ -70,6 +70,7 @@ from dataclasses import dataclass
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.raft import LEADER, Raft, RaftNode, environment
 from mailraft.node.consensus.replication import AppendReceiver, ProgressTracker
+from mailraft.node.consensus.round_pacing import REJOIN_QUERY_S, RoundQueue, RoundTurn
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +80,10 @@ class _RecallResponse:
 
 
 class Rejoin:
-    def __init__(self, raft: Raft, appends: AppendReceiver, followers: ProgressTracker) -> None:
+    def __init__(
+        self, raft: Raft, appends: AppendReceiver, followers: ProgressTracker, rounds: RoundQueue
+    ) -> None:
+        self._turn = RoundTurn(rounds, REJOIN_QUERY_S)
         self._raft, self._appends, self._followers = raft, appends, followers
         # The request number is unique to this process run, because a reply to an earlier run proves
         # nothing.
@@ -113,8 +117,9 @@ class Rejoin:
             if proven and raft.leader_node is not None:
                 self._appends.acknowledge(raft.leader_node, proven)
         elif environment.now >= self.next_query_s:
-            self.next_query_s = environment.now + raft.settings.heartbeat_s
-            for node in raft.voters:
+            wait_s = self._turn.request(environment.now)
+            self.next_query_s = environment.now + (wait_s or raft.settings.heartbeat_s)
+            for node in () if wait_s else raft.voters:
                 request = raft_pb2.RecallRequest(request=self._request)
                 raft.send(node.id, recall_request=request)
 

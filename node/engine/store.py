@@ -147,10 +147,11 @@ class Store:
         *,
         rejoining: bool = False,
         lost: bool = False,
+        sync: bool = True,
     ) -> None:
         """Durably create a replica with an empty log.
 
-        Repeating the same call has no effect.
+        Repeating the same call has no effect. Without `sync`, a later call must make it durable.
 
         `rejoining` means that the replica may have existed before on a lost disk, so it must not
         vote until it has rejoined. `lost` means that it certainly existed before. Raises
@@ -188,7 +189,8 @@ class Store:
         batch = self._backend.batch()
         batch.put(keys.META, keys.group_record(group), records.encode_group(metadata))
         self._write(batch)
-        self._sync()
+        if sync:
+            self._sync()
         self._groups[group] = initial_state(group, metadata)
 
     def keep_bodies(self, group: GroupId) -> None:

@@ -74,12 +74,10 @@ class ReplicaManager:
 
         Nothing is removed, because the map that a node starts with may be stale.
         """
-        stored = self._stored_replicas()
-        for group, (replica, configuration) in self._placements().items():
-            stored_replica = stored.get(group)
-            if stored_replica is None and not self._awaits_fork(group, replica):
-                self._create(group, replica, configuration)
-            elif stored_replica != replica and self._view.is_new(replica):
+        stored, placed = self._stored_replicas(), self._placements()
+        self._create_missing(placed)
+        for group, (replica, _) in placed.items():
+            if stored.get(group, replica) != replica and self._view.is_new(replica):
                 self._pending_creation.add((group, replica))
         for group, replica in self._stored_replicas().items():
             if group != META_GROUP or self._meta is not None:
@@ -111,11 +109,8 @@ class ReplicaManager:
                 " ".join(map(str, sorted(pending_removal))),
             )
         self.pending_removal = frozenset(pending_removal)
-        stored = self._stored_replicas()
-        for group, (replica, configuration) in placed.items():
-            if group not in stored and not self._awaits_fork(group, replica):
-                self._create(group, replica, configuration)
-                self._open(group, replica)
+        for group in self._create_missing(placed):
+            self._open(group, placed[group][0])
         self.awaited_forks = frozenset(placed.keys() - self._stored_replicas().keys())
         # Otherwise a new replica is still waiting for its predecessor to be removed.
         if self.pending_removal.isdisjoint(placed):
@@ -284,7 +279,23 @@ class ReplicaManager:
             self._runtime.notify_pending(child)
         self.on_split_changed()
 
-    def _create(self, group: GroupId, replica: ReplicaId, configuration: Configuration) -> None:
+    def _create_missing(
+        self, placed: Mapping[GroupId, tuple[ReplicaId, Configuration]]
+    ) -> list[GroupId]:
+        """Create the replicas that are not stored yet, with one flush, and return their groups."""
+        stored = self._stored_replicas()
+        missing = [
+            group
+            for group, (replica, _) in placed.items()
+            if group not in stored and not self._awaits_fork(group, replica)
+        ]
+        for group in missing:
+            self._create(group, *placed[group], sync=group == missing[-1])
+        return missing
+
+    def _create(
+        self, group: GroupId, replica: ReplicaId, configuration: Configuration, *, sync: bool
+    ) -> None:
         # Only the previously saved map can distinguish a new replica from one whose disk was lost.
         # When in doubt, the replica starts as rejoining.
         rejoining = (
@@ -296,7 +307,9 @@ class ReplicaManager:
             # Such voters could otherwise elect a leader that lacks the mail from before the split.
             lost |= not is_witness(replica)
             rejoining |= lost
-        self._store.create_group(group, replica, configuration, rejoining=rejoining, lost=lost)
+        self._store.create_group(
+            group, replica, configuration, rejoining=rejoining, lost=lost, sync=sync
+        )
         log.info("created a new replica of shard %d: %#x", group, replica)
 
     def _open(self, group: GroupId, replica: ReplicaId) -> None:

@@ -113,7 +113,7 @@ class SearchIndex:
         self._wakeup, self._update_lock = asyncio.Event(), asyncio.Lock()
         self._window = ColdWindow(cold_reader, self._wakeup.set)
         self._collect_timer: asyncio.TimerHandle | None = None
-        self._paused = self._is_low_on_space = False
+        self._paused = self._is_low_on_space = self._needs_refresh = False
         self._fills = 0  # The number of running calls of `fill`.
         # The account that was last searched without a complete index gets every second update.
         self._wanted: tuple[GroupId, bytes] | None = None
@@ -169,6 +169,7 @@ class SearchIndex:
         """
         added, limit = 0, math.inf if messages_max is None else messages_max
         self._fills += 1
+        self.refresh()
         try:
             async with self._update_lock:
                 for shard in self._shards.values():
@@ -277,6 +278,7 @@ class SearchIndex:
 
     def refresh(self) -> None:
         """Start to follow new and replaced replicas, and delete the index of removed ones."""
+        self._needs_refresh = False
         if not self.enabled:
             return
         replicas = {each.group: each for each in self._replicas()}
@@ -336,6 +338,10 @@ class SearchIndex:
                     shard.changed.add(prefix)
         self.pacer.note_activity()
         if not effects:  # A snapshot may have been installed, or the replica may have stopped.
+            assert shard.replica is not None
+            self._needs_refresh |= shard.replica.stopped or shard.source != self._describe_source(
+                shard.replica
+            )
             self._wakeup.set()
         elif shard.changed and self._collect_timer is None:
             loop = asyncio.get_running_loop()
@@ -355,7 +361,8 @@ class SearchIndex:
 
     async def _run_update(self, messages_max: int) -> int | None:
         """Do one task of the next shard, and return the messages added, or None without a task."""
-        self.refresh()
+        if self._needs_refresh:
+            self.refresh()
         self._update_count += 1
         if await self._read_cold_bodies():
             return 0
@@ -417,6 +424,9 @@ class SearchIndex:
         if self._is_low_on_space and not shard.file.exists:
             shard.pending.clear()
             shard.needs_scan, shard.is_deferred = False, True
+        elif shard.needs_scan and not (shard.file.exists or _has_accounts(replica.view)):
+            shard.needs_scan = False  # An empty shard needs no files.
+            await asyncio.sleep(0)
         elif shard.needs_scan:
             shard.needs_scan = False
             prefixes = await self._run(
@@ -551,6 +561,10 @@ def _run_step(
     except StopIteration as stop:
         finished.append(stop.value)
     return time.thread_time() - start_cpu_s
+
+
+def _has_accounts(view: View) -> bool:
+    return next(view.scan(b"", keys.SHARD_ROWS), None) is not None
 
 
 async def _count_messages(view: View) -> int:
