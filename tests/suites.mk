@@ -283,6 +283,7 @@ mutants: $(VENV) ## reintroduce each bug of pysyncobj and check that the simulat
 .PHONY: cold-mutants
 cold-mutants: $(VENV) ## remove each safety rule of cold storage and check that a simulation fails
 	@$(BIN)/python -m tests.sim.cold.mutants
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.cold.split_histories $(SEEDS) $(SEED0)
 
 .PHONY: contract-mutants
 contract-mutants: $(VENV) ## break each mail store invariant and check that its test fails

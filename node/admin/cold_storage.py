@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -23,15 +23,17 @@ from mailraft.node.cold.problems import SHARED_PROBLEM
 from mailraft.node.cold.readiness import Readiness, get_probe_name, read_probe
 from mailraft.node.common.interfaces import ClusterView, GroupId
 from mailraft.node.engine.errors import EngineError
-from mailraft.node.mailstore.cold import rows
+from mailraft.node.mailstore.cold import names, rows
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.peers.identity import check_caller, get_certificate_names
 from mailraft.node.replica.shard import Replica
 from mailraft.objects.encryption import read_key_id
 from mailraft.objects.s3 import BucketError, ObjectMissingError
+from mailraft.wire.slots import SLOTS
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
-_PACKS_PER_STEP = 500  # A count of keys reads this many pack records before it yields.
+_PACKS_PER_STEP = 500  # A count reads this many pack records before it yields.
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +117,8 @@ class ColdStorageService(cold_storage_service_pb2_grpc.ColdStorageServiceService
             # The conflict is expected during a detach, and must not hide why that has stalled.
             if replica.group in shared and not record.is_detaching:
                 status.problem = SHARED_PROBLEM
+            if record.packs:
+                await _exclude_inherited(replica, status)
             if request.detailed and status.leading and record.packs:
                 for key_id, count in (await _count_packs_by_key(replica)).items():
                     status.keys.add(key_id=key_id, packs=count)
@@ -218,12 +222,27 @@ class ColdStateCollector(Collector):
 
 
 async def _count_packs_by_key(replica: Replica) -> Counter[str]:
-    counts: Counter[str] = Counter()
+    headers = (pack.encryption_header async for pack in _iter_packs(replica))
+    return Counter([read_key_id(each) async for each in headers if each])
+
+
+async def _exclude_inherited(replica: Replica, status: pb.ColdShardStatus) -> None:
+    """Count an inherited pack only for the shard that deletes it, so that the totals are right."""
+    if replica.stopped or (end := ownership.read_slots(replica.view).stop) == SLOTS:
+        return
+    status.packs = status.bucket_bytes = 0
+    async for pack in _iter_packs(replica):
+        if names.parse_slots(pack.name).stop <= end:
+            status.packs += 1
+            status.bucket_bytes += pack.size_bytes
+
+
+async def _iter_packs(replica: Replica) -> AsyncIterator[cold_pb2.PackRecord]:
     after = b""
     while not replica.stopped and (
         packs := list(itertools.islice(rows.scan_packs(replica.view, after), _PACKS_PER_STEP))
     ):
-        counts.update(read_key_id(e.encryption_header) for _, e in packs if e.encryption_header)
+        for _, pack in packs:
+            yield pack
         after = packs[-1][0]
         await asyncio.sleep(0)
-    return counts

@@ -4,7 +4,8 @@ A claim is a random ID that a leader first commits to the log, and then writes t
 marker. Every later leader of the cluster therefore knows it, and a copy that was made earlier does
 not. A leader that sees an unknown marker deletes nothing, and responds with a new claim, which
 stops the other cluster too. Each new leader makes a claim, and waits for such a response before it
-deletes anything (docs/decisions/0043).
+deletes anything (docs/decisions/0043). A claim covers the slots of its shard, so the two sides of a
+split ignore each other's claims, but not those of a copy.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ from dataclasses import dataclass
 from functools import partial
 
 from mailraft.internal.v1 import cold_pb2
+from mailraft.node.cold import fence, inherited
 from mailraft.node.cold.problems import SHARED_PROBLEM
 from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdContext, ColdStepError, LeaderSession
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.common.timer import Sleep
 from mailraft.node.mailstore.cold import names, rows
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.objects.s3 import Bucket, BucketError
 from mailraft.v1 import common_pb2
@@ -38,6 +41,7 @@ MARKERS_MAX = 32  # Beyond this number, a shard's older markers are removed even
 _MARKER_TEXT = (
     b"A mailraft cluster uses the packs of this shard. See `mailraft cold claim --help`.\n"
 )
+_OwnMarkers = dict[bytes, str]  # The marker of each of a shard's claims, oldest first.
 
 
 class SharedPacksError(BucketError):
@@ -101,7 +105,11 @@ class ClaimKeeper:
             ]
             # A shard that is not maintained now keeps its claim, on which an operator may wait.
             self._claims = {key: e for key, e in self._claims.items() if not e.replica.stopped}
-            sessions = [each for each in sessions if _needs_claim(_read_shard(each))]
+            sessions = [
+                each
+                for each in sessions
+                if _needs_claim(_read_shard(each)) and not inherited.lacks_commit(each)
+            ]
             if not sessions:
                 return
             listed_s = context.now_s()
@@ -156,7 +164,9 @@ class ClaimKeeper:
             if shard.claims and not _needs_claim(shard):
                 self._claims.pop(session.group, None)
                 bucket = await self._open_bucket(session.context)
-                await self._delete(bucket, [names.claim_name(shard, e) for e in shard.claims])
+                markers = await self._list(bucket, names.claim_directory(shard))
+                own, _ = await _classify_markers(session, markers)
+                await self._delete(bucket, [own[each] for each in shard.claims if each in own])
 
     async def take_over(self, session: LeaderSession, *, dry_run: bool = False) -> int:
         """Remove the markers of other clusters, and return their number.
@@ -165,6 +175,7 @@ class ClaimKeeper:
         """
         if not _needs_claim(_read_shard(session)):
             return 0
+        inherited.check_not_splitting(session)
         async with self._lock:
             bucket = await self._open_bucket(session.context)
             markers = await self._list(bucket, names.claim_directory(_read_shard(session)))
@@ -197,10 +208,11 @@ class ClaimKeeper:
             # A forced recovery may have lost the entries of this cluster's own latest claims.
             await self._replace_foreign(session, bucket, own, foreign)
         elif shard.history:
-            # Another cluster has taken over, appeared or left, or this leader is new.
+            # Another cluster has taken over, appeared or left, or the leader or its slots are new.
+            listed, slots = list(own.values()), ownership.read_slots(session.view)
             is_challenged = (
                 not own
-                or own[-1] != shard.claims[-1]
+                or listed[-1] != names.claim_name(shard, shard.claims[-1], slots)
                 or bool(foreign) != bool(claim.foreign)
                 or bool(claim.foreign - foreign)
                 or claim.unanswered_until_s == math.inf
@@ -209,8 +221,8 @@ class ClaimKeeper:
             if is_challenged:
                 claim.unanswered_until_s = math.inf
             claim.is_exclusive = not foreign and listed_s >= claim.unanswered_until_s
-            if own[1:] and (claim.is_exclusive or len(own) > MARKERS_MAX):
-                await self._delete(bucket, [names.claim_name(shard, each) for each in own[:-1]])
+            if listed[1:] and (claim.is_exclusive or len(own) > MARKERS_MAX):
+                await self._delete(bucket, listed[:-1])
             # A clone of a running machine has no new leader, so a renewal must reveal it in time.
             grace_s = session.settings.grace_ms / 1000 if shard.dead_packs else math.inf
             if is_challenged or listed_s >= claim.renewed_s + min(RENEW_INTERVAL_S, grace_s / 2):
@@ -218,19 +230,23 @@ class ClaimKeeper:
         claim.problem = ""
         return claim
 
-    async def _renew(self, session: LeaderSession, bucket: Bucket, own: Sequence[bytes]) -> None:
+    async def _renew(self, session: LeaderSession, bucket: Bucket, own: _OwnMarkers) -> None:
         context, claim = session.context, self._get_claim(session)
-        renew = cold_pb2.RenewClaim(claim=context.random_bytes(names.ID_BYTES), listed_claims=own)
+        renew = cold_pb2.RenewClaim(
+            claim=context.random_bytes(names.ID_BYTES), listed_claims=list(own)
+        )
         if not (await session.propose(cold_pb2.ColdCommand(renew_claim=renew))).count:
             return
-        name = names.claim_name(_read_shard(session), renew.claim)
+        name = names.claim_name(
+            _read_shard(session), renew.claim, ownership.read_slots(session.view)
+        )
         await self._run_in_thread(partial(bucket.put, name, _MARKER_TEXT))
         claim.renewed_s = context.now_s()
         until_s = claim.renewed_s + self.response_wait_s
         claim.unanswered_until_s = min(claim.unanswered_until_s, until_s)
 
     async def _replace_foreign(
-        self, session: LeaderSession, bucket: Bucket, own: Sequence[bytes], foreign: frozenset[str]
+        self, session: LeaderSession, bucket: Bucket, own: _OwnMarkers, foreign: frozenset[str]
     ) -> None:
         claim = self._get_claim(session)
         claim.unanswered_until_s, claim.is_exclusive = math.inf, False
@@ -238,13 +254,13 @@ class ClaimKeeper:
         _record_foreign(session.group, claim, frozenset())
         await self._renew(session, bucket, own)
 
-    async def _release(self, session: LeaderSession, bucket: Bucket, own: Sequence[bytes]) -> None:
+    async def _release(self, session: LeaderSession, bucket: Bucket, own: _OwnMarkers) -> None:
         """Remove the markers of a detached shard, which lets the other cluster delete again."""
         shard = _read_shard(session)
-        markers = [names.claim_name(shard, each) for each in own]
         if shard.earlier_histories and shard.history:
-            markers.append(names.fence_name(shard, shard.history))
-        await self._delete(bucket, markers)
+            slots = ownership.read_slots(session.view)
+            await self._run_in_thread(partial(fence.remove_markers, bucket, shard, slots))
+        await self._delete(bucket, list(own.values()))
         await session.propose(cold_pb2.ColdCommand(finish_detach=cold_pb2.FinishDetach()))
         self._claims.pop(session.group, None)
         log.info("shard %d: detached from its packs in cold storage", session.group)
@@ -281,16 +297,22 @@ class ClaimKeeper:
 
 async def _classify_markers(
     session: LeaderSession, markers: Sequence[str]
-) -> tuple[list[bytes], frozenset[str]]:
-    """Return the shard's own claims among the markers, oldest first, and the other markers."""
+) -> tuple[_OwnMarkers, frozenset[str]]:
+    """Return the shard's own markers, and the other markers that cover any of its slots."""
     # The view must be newer than the listing, or a successor's claim would seem to be foreign.
     deadline_s = session.context.now_s() + COMMAND_DEADLINE_S
     await session.replica.read(common_pb2.CONSISTENCY_LINEARIZABLE, deadline_s=deadline_s)
     shard = _read_shard(session)
     directory = f"{names.claim_directory(shard)}/"
-    listed = frozenset(name for name in markers if name.startswith(directory))
+    slots = ownership.read_slots(session.view)
+    listed = {
+        names.strip_slots(name): name
+        for name in markers
+        if name.startswith(directory) and names.overlaps(name, slots)
+    }
     known = {names.claim_name(shard, each): each for each in shard.claims}
-    return [each for name, each in known.items() if name in listed], listed.difference(known)
+    own = {each: listed.pop(name) for name, each in known.items() if name in listed}
+    return own, frozenset(listed.values())
 
 
 def _record_foreign(group: GroupId, claim: _Claim, foreign: frozenset[str]) -> None:

@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from mailraft.internal.v1 import cold_pb2
-from mailraft.node.cold import fence, objects
+from mailraft.internal.v1 import cold_pb2, split_pb2
+from mailraft.node.cold import fence, inherited, objects
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.mailstore.cold import names, rows
+from mailraft.node.mailstore.splits import ownership
 from mailraft.objects.encryption import DecryptionError, NewerEncryptionError, read_key_id
 from mailraft.objects.s3 import BucketError
 
@@ -64,6 +65,8 @@ class PackCollector:
             shard.history and shard.history == self._marked_history
         ):
             await self._fence_other_histories(session, shard)
+        if inherited.retains_child(session):
+            return False
         if not shard.dead_packs:
             self.problem = ""
         elif not await session.context.guard.expects_exclusive_use(session):
@@ -75,7 +78,7 @@ class PackCollector:
         interval_ms = min(SWEEP_INTERVAL_MS, settings.grace_ms)
         if shard.abandoned_packs and _is_due(self._sweep_ms, interval_ms, now_ms):
             self._sweep_ms = now_ms
-            late = await objects.find_packs(session, rows.is_abandoned)
+            late = await objects.find_abandoned_packs(session)
             await objects.delete(session, late, "swept")
         return bool(self._cursor)
 
@@ -88,8 +91,9 @@ class PackCollector:
             await session.propose(cold_pb2.ColdCommand(begin_history=begin))
             shard = rows.read_shard(session.view) or shard
         if shard.history:
+            slots = ownership.read_slots(session.view)
             bucket = (await session.open_bucket()).bucket
-            await session.context.run_in_thread(fence.write_marker, bucket, shard)
+            await session.context.run_in_thread(fence.write_marker, bucket, shard, slots)
             self._marked_history = shard.history
 
     async def _examine_page(self, session: LeaderSession, now_ms: int) -> None:
@@ -99,9 +103,10 @@ class PackCollector:
         page = list(islice(rows.scan_packs(session.view, self._cursor), PACKS_PER_STEP))
         # The cursor advances first, so that a pack whose deletion fails does not block the others.
         self._cursor = page[-1][0] if len(page) == PACKS_PER_STEP else b""
+        split = ownership.read_split(session.view)
         for pack_id, pack in page:
             is_full = len(self._candidates) >= CANDIDATES_MAX
-            if not is_full and needs_repack(pack, session.settings, key_id, now_ms):
+            if not is_full and needs_repack(pack, session.settings, key_id, now_ms, split):
                 self._candidates[pack_id] = None
         await _seal_interrupted(session, page, now_ms)
         await self._delete_dead(session, page, now_ms)
@@ -117,13 +122,16 @@ class PackCollector:
             return
         object_names = [pack.name for _, pack in expired if not pack.keep_object]
         try:
-            await objects.delete(session, object_names, "deleted")
+            waiting = await objects.delete(session, object_names, "deleted")
         except BucketError as error:
             self.problem, self._has_pass_failed = str(error), True
             raise
-        forget = cold_pb2.ForgetPacks(packs=[pack_id for pack_id, _ in expired])
-        await session.propose(cold_pb2.ColdCommand(forget_packs=forget))
-        await session.context.guard.withdraw(session)
+        forget = cold_pb2.ForgetPacks(
+            packs=[key for key, pack in expired if pack.name not in waiting]
+        )
+        if forget.packs:
+            await session.propose(cold_pb2.ColdCommand(forget_packs=forget))
+            await session.context.guard.withdraw(session)
 
 
 async def _seal_interrupted(session: LeaderSession, page: _Page, now_ms: int) -> None:
@@ -140,12 +148,23 @@ async def _seal_interrupted(session: LeaderSession, page: _Page, now_ms: int) ->
 
 
 def needs_repack(
-    pack: cold_pb2.PackRecord, settings: ColdSettings, key_id: str, now_ms: int
+    pack: cold_pb2.PackRecord,
+    settings: ColdSettings,
+    key_id: str,
+    now_ms: int,
+    split: split_pb2.SplitRecord | None = None,
 ) -> bool:
-    """Return whether a pack has an old key, or has contained garbage for long enough."""
+    """Return whether a pack has an old key, or has long enough been inherited or held garbage."""
     if pack.state != cold_pb2.PACK_STATE_SEALED:
         return False
     delay_ms = settings.repack_after_ms
+    # Even a pack without garbage is repacked, because the other side waits for its release.
+    if (
+        split is not None
+        and names.is_inherited(pack.name, range(split.first_slot, split.last_slot + 1))
+        and split.split_time_ms + delay_ms // MOSTLY_DEAD_SPEEDUP <= now_ms
+    ):
+        return True
     if 2 * pack.live_bytes <= pack.content_bytes:
         delay_ms //= MOSTLY_DEAD_SPEEDUP
     if pack.garbage_ms and pack.garbage_ms + delay_ms <= now_ms:

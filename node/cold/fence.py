@@ -2,14 +2,15 @@
 
 After a forced recovery, the lost majority may still run. It would repack bodies and delete packs
 that the recovered shard needs. The recovered shard therefore writes a marker, and no history
-deletes anything while it sees a marker that is neither its own nor that of a predecessor. Both
-functions block and raise BucketError.
+deletes anything while it sees a marker that is neither its own nor that of a predecessor. The
+markers of the other side of a split do not count. All functions block and raise BucketError.
 """
 
 from __future__ import annotations
 
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.mailstore.cold import names
+from mailraft.node.mailstore.splits.ownership import ALL_SLOTS
 from mailraft.objects.s3 import Bucket, BucketError
 
 _MARKER_TEXT = (
@@ -22,24 +23,35 @@ class FencedError(BucketError):
     """Another history of the shard uses the same packs, so none may be deleted."""
 
 
-def write_marker(bucket: Bucket, shard: cold_pb2.ColdShardRecord) -> None:
+def write_marker(bucket: Bucket, shard: cold_pb2.ColdShardRecord, slots: range = ALL_SLOTS) -> None:
     """Write the marker of the shard's current history, and read it back."""
-    name = names.fence_name(shard, shard.history)
+    name = names.fence_name(shard, shard.history, slots)
     bucket.put(name, _MARKER_TEXT)
     bucket.get(name)  # As with a pack, an acknowledgement does not prove that the object exists.
 
 
-def check(bucket: Bucket, shard: cold_pb2.ColdShardRecord) -> None:
+def remove_markers(bucket: Bucket, shard: cold_pb2.ColdShardRecord, slots: range) -> None:
+    """Remove the markers of the shard's current history, including those from before a split."""
+    own = names.fence_name(shard, shard.history)
+    bucket.delete([each for each in _list(bucket, shard, slots) if names.strip_slots(each) == own])
+
+
+def check(bucket: Bucket, shard: cold_pb2.ColdShardRecord, slots: range = ALL_SLOTS) -> None:
     """Raise FencedError if the bucket has the marker of a history that the shard does not know.
 
     Choose the objects to delete before this call. A pack that dies after a successful check may
     die after the marker was written.
     """
     known = {names.fence_name(shard, each) for each in (*shard.earlier_histories, shard.history)}
-    for name, _ in bucket.list(names.fence_directory(shard)):
-        if name not in known:
+    for name in _list(bucket, shard, slots):
+        if names.strip_slots(name) not in known:
             raise FencedError(
                 "no pack is deleted, because `unsafe recover` has created another copy of this "
                 "shard that uses the same packs; once the nodes of the unwanted copy are stopped "
                 f"for good, delete {name} in {bucket.url}"
             )
+
+
+def _list(bucket: Bucket, shard: cold_pb2.ColdShardRecord, slots: range) -> list[str]:
+    listed = bucket.list(names.fence_directory(shard))
+    return [name for name, _ in listed if names.overlaps(name, slots)]

@@ -11,6 +11,7 @@ from mailraft.node.cold.collector import needs_repack
 from mailraft.node.cold.pack_reader import SCAN_ROWS, PackReader
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.mailstore.cold import rows
+from mailraft.node.mailstore.splits import ownership
 from mailraft.objects.s3 import BucketError
 
 SOURCE_PACKS_MAX = 16  # One step reads at most this many packs.
@@ -60,10 +61,10 @@ class Repacker:
         if not failed:
             return
         key_id = (await session.open_bucket()).keys.current.id
-        now_ms = session.context.stamp_ms()
+        now_ms, split = session.context.stamp_ms(), ownership.read_split(session.view)
         for number, pack_id in enumerate(failed, 1):
             record = rows.read_pack(session.view, pack_id)
-            if record is None or not needs_repack(record, session.settings, key_id, now_ms):
+            if record is None or not needs_repack(record, session.settings, key_id, now_ms, split):
                 self._reader.forget_failure(pack_id)
             if not number % SCAN_ROWS:
                 await asyncio.sleep(0)

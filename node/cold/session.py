@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -64,6 +64,7 @@ class ColdContext:
     # This is awaited after each piece of work, with its size in bytes and in bodies.
     pace: Callable[[int, int], Awaitable[None]] = _skip_pause
     random_bytes: Callable[[int], bytes] = secrets.token_bytes
+    list_children: Callable[[GroupId], Mapping[GroupId, int]] = lambda _: {}  # See ClusterView.
     # Each step holds this lock, which limits the memory of a node to a few copies of one pack.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 

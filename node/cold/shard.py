@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from mailraft.node.cold import detach, recall
+from mailraft.node.cold import detach, inherited, recall
 from mailraft.node.cold.collector import PackCollector
 from mailraft.node.cold.mover import Mover
 from mailraft.node.cold.pack_reader import PackReader
@@ -78,11 +78,16 @@ class ColdShard:
         async with self._context.lock:
             session = LeaderSession(self._context, self.replica)
             await self._wait_until_current(session)
+            inherited.check_not_splitting(session)
             return await self._mover.move_now(session, positions)
 
     def _list_work(
         self, session: LeaderSession
     ) -> list[tuple[str, Callable[[LeaderSession], Awaitable[bool]]]]:
+        if inherited.lacks_commit(session):
+            return []
+        if inherited.retains_child(session):
+            return [("delete", self._collector.step)]  # It only writes the marker of a history.
         shard = rows.read_shard(session.view)
         if shard is not None and shard.is_detaching:
             return [("recall", self._recall.step), ("delete", detach.forget_packs)]

@@ -72,6 +72,7 @@ class ColdTasks:
             report_damage=report_damage,
             metrics=metrics,
             guard=self.claims,
+            list_children=view.list_children,
             run_in_thread=worker.run,
             pace=lambda size_bytes, bodies: throttle.pace(size_bytes, bodies, BODIES_PER_S),
         )

@@ -569,7 +569,7 @@ def parse_pack(key: bytes) -> bytes:
 def abandoned_pack(pack_id: bytes) -> bytes:
     """Return the key that records the death of a pack whose upload may still complete.
 
-    The value is empty.
+    The value is the directory of a pack that was registered after a split, and otherwise empty.
     """
     return COLD_SHARD + b"\x01" + pack_id
 

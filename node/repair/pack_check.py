@@ -2,7 +2,8 @@
 
 One listing reveals the packs that are missing or have the wrong size. Other damage is found only by
 reading a pack. A pack counts as lost only after a read, because a listing may be incomplete. A pack
-whose key is missing counts as lost too, so that its bodies can be restored from a backup.
+whose key is missing counts as lost too, so that its bodies can be restored from a backup. So does
+an inherited pack that a lost history has released, because another shard may delete it at any time.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 
-from mailraft.node.cold import bulk
+from mailraft.node.cold import bulk, inherited
 from mailraft.node.cold.ranges import PackObject
 from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdStepError, LeaderSession
-from mailraft.node.mailstore.cold import rows
+from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.mailstore.cold.rows import Position
+from mailraft.node.mailstore.splits import ownership
 from mailraft.objects.encryption import NewerEncryptionError, UnknownKeyError, read_key_id
 from mailraft.v1 import common_pb2
 
@@ -48,11 +50,21 @@ class PackCheck:
             return
         self.packs = len(needed)
         opened = await session.open_bucket()
-        sizes = dict(await session.context.run_in_thread(opened.bucket.list, shard.directory))
+        directories = (names.parse_directory(pack.name) for _, pack in needed)
+        listing = await session.context.run_in_thread(
+            inherited.PackListing, opened.bucket, directories
+        )
+        sizes, first_slot = listing.sizes, ownership.read_slots(session.view).start
         key_ids = {each.id for each in opened.keys.keys}
         for number, (pack_id, pack) in enumerate(needed, 1):
             if not number % _ROWS_PER_SLICE:
                 await asyncio.sleep(0)
+            if listing.is_released(pack.name, first_slot):
+                await _catch_up(session)
+                if located := await _list_locations(session, pack_id):
+                    problem = f"the pack {pack.name} was released for deletion by a lost history"
+                    yield LostPack(pack_id, problem, [each.position for each in located])
+                continue
             is_listed = sizes.get(pack.name) == pack.size_bytes
             if is_listed and read_key_id(pack.header) in key_ids and not self._should_read(pack_id):
                 continue

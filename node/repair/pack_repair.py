@@ -48,7 +48,9 @@ async def salvage(session: LeaderSession, lost_packs: Collection[bytes]) -> int:
         found = (await read_pack(session, pack_id)).found
         intact = [PackBody(*position, found[position]) for position in sorted(found)]
         count += (await restore_bodies(session, intact))[0]
-    for name in await objects.find_packs(session, _may_hold_copies) if lost else ():
+    if not lost:
+        return 0
+    for name in await objects.find_packs(session, _may_hold_copies, include_released=True):
         copies = await _read_copies(session, name, lost)
         count += (await restore_bodies(session, copies))[0]
         if not any(holds_bodies(session.view, pack_id) for pack_id in lost):
@@ -86,7 +88,7 @@ async def restore_bodies(
 
 
 async def drop_unknown_packs(session: LeaderSession) -> int:
-    """Delete the packs that have no record, and return their number.
+    """Delete or release the packs that have no record, and return their number.
 
     Raises DataLossError if a cold body cannot be read, because an unknown pack may then hold its
     only copy. Raises BucketError or another MailraftError.
@@ -98,8 +100,7 @@ async def drop_unknown_packs(session: LeaderSession) -> int:
                 f"no pack of shard {session.group} was deleted, because {lost.problem}; repair it "
                 "with `mailraft restore packs`"
             )
-        await objects.delete(session, unknown, "swept")
-    return len(unknown)
+    return len(unknown) - len(await objects.delete(session, unknown, "swept"))
 
 
 def holds_bodies(view: View, pack_id: bytes) -> bool:

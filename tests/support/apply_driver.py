@@ -122,7 +122,7 @@ class ApplyDriver:
         (command,) = task_queue.list_due_commands(self.view, self.now_ms, 1)
         command.time_ms = self.now_ms
         (reply,) = self.propose(Proposal(command))
-        assert reply.WhichOneof("outcome") == "chore", reply
+        assert reply.WhichOneof("outcome") in {"chore", "split"}, reply
 
     # ---- reads
 

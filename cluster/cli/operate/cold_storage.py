@@ -349,7 +349,7 @@ def _print_tables(session: CommandSession, current: ColdStatus) -> None:
                 format_size(each.bucket_bytes),
             )
             for each in current.shards
-            if each.packs
+            if each.packs or each.cold_bodies
         ],
     )
 

@@ -167,7 +167,9 @@ async def drop_packs(session: CommandSession, dry_run: DryRunOption = False) -> 
     Example: mailraft unsafe drop-packs --dry-run
     """
     async with packs.open_pack_client(session) as (client, cluster_map):
-        groups = packs.list_groups(cluster_map)
+        # The shards that have inherited a pack release it in ascending order of their slots.
+        parts = sorted(cluster_map.slots, key=lambda each: each.first_slot)
+        groups = list(dict.fromkeys(each.shard for each in parts))
         counts = {group: await client.drop_unknown(group, dry_run=True) for group in groups}
         affected = [group for group in groups if counts[group]]
         if affected and not dry_run:

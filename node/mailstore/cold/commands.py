@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Sized
 from typing import Any
 
-from mailraft.internal.v1 import cold_pb2, command_pb2
+from mailraft.internal.v1 import cold_pb2, command_pb2, split_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.cold import names, packs
@@ -19,6 +19,7 @@ from mailraft.node.mailstore.errors import (
     bad_field_error,
     limit_reached_error,
 )
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
 
@@ -55,13 +56,16 @@ def _register_pack(context: CommandContext, command: cold_pb2.RegisterPack) -> c
     shard = packs.edit_shard(txn)
     if shard.is_detaching:
         raise _state_error("the shard is being detached from the bucket")
+    if ownership.read_split(txn).phase == split_pb2.SPLIT_PHASE_COMMITTED:
+        # A child that is recovered from these rows would use a pack that the parent alone deletes.
+        raise _state_error("no pack is written until the split of the shard has finished")
     # The ID of the first pack supplies the randomness that a state machine cannot generate.
     shard.directory = shard.directory or f"{command.prefix}/{command.pack.hex()}"
     shard.history = shard.history or command.pack
     shard.packs += 1
     pack = cold_pb2.PackRecord(
         format=rules.FORMAT,
-        name=names.pack_name(shard, command.pack),
+        name=names.pack_name(shard, command.pack, ownership.read_slots(txn)),
         state=cold_pb2.PACK_STATE_OPEN,
         registered_ms=context.now_ms,
     )
@@ -165,7 +169,9 @@ def _forget_packs(context: CommandContext, command: cold_pb2.ForgetPacks) -> col
             shard.dead_packs -= 1
             shard.dead_pack_bytes -= pack.size_bytes
             if not pack.size_bytes and not pack.keep_object:
-                txn.put(keys.abandoned_pack(pack_id), b"")
+                has_slots = names.parse_slots(pack.name) != ownership.ALL_SLOTS
+                directory = names.parse_directory(pack.name) if has_slots else ""
+                txn.put(keys.abandoned_pack(pack_id), directory.encode())
                 shard.abandoned_packs += 1
             count += 1
     return cold_pb2.ColdOutcome(count=count)

@@ -125,8 +125,8 @@ MUTANTS = (
         "failing requests, key rotation",
         (
             "node.cold.objects",
-            "await context.run_in_thread(bucket.delete, object_names)",
-            "with __import__('contextlib').suppress(Exception): bucket.delete(object_names)",
+            "await context.run_in_thread(bucket.delete, exclusive)",
+            "with __import__('contextlib').suppress(Exception): bucket.delete(exclusive)",
         ),
     ),
     _define("an interrupted pack stays open", NOT_CONVERGED, "suspended upload", _NO_SEALING),
@@ -193,7 +193,7 @@ MUTANTS = (
         "a deletion ignores the fence",
         UNSAFE_DELETION,
         "old majority",
-        ("node.cold.fence", "if name not in known:", "if False:"),
+        ("node.cold.fence", "if names.strip_slots(name) not in known:", "if False:"),
     ),
     _define(
         "a forced recovery writes no fence",
@@ -212,7 +212,7 @@ MUTANTS = (
         LOST,
         "stale survivor",
         (_COLLECTOR, "if shard.abandoned_packs and _is_due(", "if _is_due("),
-        (_COLLECTOR, "find_packs(session, rows.is_abandoned)", "find_unknown_packs(session)"),
+        (_COLLECTOR, "find_abandoned_packs(session)", "find_unknown_packs(session)"),
     ),
     _define(
         "drop-packs does not verify the cold bodies first",
@@ -224,7 +224,11 @@ MUTANTS = (
         "a repair does not search the packs of a lost history",
         UNREADABLE,
         "stale survivor",
-        (_REPAIR, "objects.find_packs(session, _may_hold_copies)", "asyncio.sleep(0, [])"),
+        (
+            _REPAIR,
+            "objects.find_packs(session, _may_hold_copies, include_released=True)",
+            "asyncio.sleep(0, [])",
+        ),
     ),
     # ---- backups
     _define(

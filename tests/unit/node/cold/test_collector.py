@@ -61,6 +61,7 @@ class FakeSession:
             now_s=lambda: 0.0,
             run_in_thread=self._run,
             random_bytes=os.urandom,
+            list_children=lambda _: {},
             guard=ClaimKeeper(lambda: feature_levels.COLD_STORAGE),
             metrics=ColdMetrics(CollectorRegistry()),
         )
@@ -98,7 +99,9 @@ class FakeSession:
 
     def register(self) -> tuple[bytes, str]:
         """Register and upload a pack, and return its ID and name."""
-        register = cold_pb2.RegisterPack(pack=os.urandom(16), prefix=names.shard_prefix("c1", 1))
+        register = cold_pb2.RegisterPack(
+            pack=self.context.random_bytes(16), prefix=names.shard_prefix("c1", 1)
+        )
         name = self.commit(cold_pb2.ColdCommand(register_pack=register)).name
         self.objects[name] = b"pack"
         return register.pack, name
