@@ -24,18 +24,39 @@ TIMEOUT_S, RETRY_MAX_S = 10, 60
 
 
 async def follow_cluster(server: str, certs: Path, url: SplitResult, cursors: Path) -> None:
-    async with AsyncClient(server, certs=certs) as mail:
-        shards = [each.id for each in (await mail.cluster_map()).shards]
-        await asyncio.gather(*(follow_shard(mail, n, url, cursors / f"shard-{n}") for n in shards))
+    async with AsyncClient(server, certs=certs) as mail, asyncio.TaskGroup() as tasks:
+        shards = (await mail.cluster_map()).shards
+        waiting = {each.id: each.origin.parent_shard for each in shards}
+
+        def start_children(parent: int) -> None:
+            for shard in [each for each in waiting if waiting[each] == parent]:
+                del waiting[shard]
+                tasks.create_task(follow_shard(shard))
+
+        async def follow_shard(shard: int) -> None:
+            cursor_file = cursors / f"shard-{shard}"
+            while True:
+                try:
+                    # The client reopens a broken stream by itself.
+                    async for response in mail.watch_shard(shard, load_cursor(cursor_file)):
+                        start_children(shard)  # They have received their cursors by now.
+                        for change in filter(is_new_message, response.changes):
+                            await announce(mail, change, url)
+                        await asyncio.to_thread(save_cursor, cursor_file, response.cursor)
+                except errors.StateTooOldError as error:
+                    if "child_shard" not in error.metadata:
+                        raise
+                    # The shard was split, and both sides continue from the same position.
+                    child = int(error.metadata["child_shard"])
+                    save_cursor(cursors / f"shard-{child}", error.metadata["child_cursor"])
+                    save_cursor(cursor_file, error.metadata["cursor"])
+                    waiting[child] = shard
+
+        start_children(0)  # These shards were not split off another one.
 
 
-async def follow_shard(mail: AsyncClient, shard: int, url: SplitResult, cursor_file: Path) -> None:
-    # The client reopens a broken stream by itself.
-    async for response in mail.watch_shard(shard, load_cursor(cursor_file)):
-        for change in response.changes:
-            if change.type == OBJECT_TYPE_MESSAGE and change.kind == CHANGE_KIND_CREATED:
-                await announce(mail, change, url)
-        await asyncio.to_thread(save_cursor, cursor_file, response.cursor)
+def is_new_message(change: ShardChange) -> bool:
+    return change.type == OBJECT_TYPE_MESSAGE and change.kind == CHANGE_KIND_CREATED
 
 
 async def announce(mail: AsyncClient, change: ShardChange, url: SplitResult) -> None:

@@ -31,6 +31,14 @@ def is_routed(metadata: Iterable[tuple[str, str | bytes]] | None) -> bool:
     return any(key == EPOCH_KEY for key, _ in metadata or ())
 
 
+def get_epoch(metadata: Iterable[tuple[str, str | bytes]] | None) -> int:
+    """Return the epoch of the caller's cluster map, or 0 if the call has no valid one."""
+    try:
+        return next((int(value) for key, value in metadata or () if key == EPOCH_KEY), 0)
+    except ValueError:
+        return 0
+
+
 def check_account(
     metadata: Iterable[tuple[str, str | bytes]] | None,
     account_id: str | None,

@@ -179,6 +179,20 @@ def decode_page_token(token: str, request: Sequence[str | int]) -> bytes:
     return body[_PAGE.size :]
 
 
+def encode_account_position(chosen: Sequence[int], shard: int, after: str) -> str:
+    """Return the page token with which a node continues to list the accounts of some shards."""
+    return encode_page_token(("ListAccounts", *chosen), shard.to_bytes(4) + after.encode())
+
+
+def decode_account_position(token: str, chosen: Sequence[int]) -> tuple[int, str]:
+    """Return the shard and the last account of a node's page token, or raise BadPageTokenError."""
+    position = decode_page_token(token, ("ListAccounts", *chosen)) if token else b""
+    try:
+        return int.from_bytes(position[:4]), position[4:].decode()
+    except UnicodeDecodeError:
+        raise errors.BadPageTokenError from None
+
+
 def _hash_request(parts: Sequence[str | int]) -> int:
     encoded = b""
     for part in parts:

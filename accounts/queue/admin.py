@@ -46,14 +46,12 @@ async def list_entries(
 ) -> AsyncGenerator[ListedEntry, None]:
     """Yield the entries of some kinds, shard by shard in the order of their next attempts.
 
-    An entry whose due time changes during the listing can be yielded twice or be omitted.
+    An entry whose due time changes during the listing can be omitted.
     """
     if account_id:
         await client.get_account(account_id)  # A mistyped name must not look like an empty queue.
-        shards = [(await client.locate(account_id)).shard.id]
-    else:
-        shards = await list_shards(client)
-    for shard in shards:
+    seen: set[EntryRef] = set()  # A child has entries that its parent listed before the split.
+    async for shard in _iterate_shards(client, account_id):
         async for due in client.list_due_documents(
             shard,
             [PREFIX + kind for kind in kinds],
@@ -61,8 +59,25 @@ async def list_entries(
             with_content=True,
             consistency=Consistency.LINEARIZABLE,
         ):
-            if account_id in ("", due.account_id):
+            ref = EntryRef.from_due_document(due)
+            if account_id in ("", due.account_id) and ref not in seen:
+                seen.add(ref)
                 yield ListedEntry.from_due_document(due)
+
+
+async def _iterate_shards(client: AsyncClient, account_id: str) -> AsyncGenerator[int, None]:
+    """Yield the shard of an account or else all shards, and then those that splits have added."""
+    done: set[int] = set()
+    while True:
+        if account_id:
+            shards = {(await client.locate(account_id)).shard.id}
+        else:
+            shards = set(await list_shards(client))
+        if shards <= done:
+            return
+        for shard in sorted(shards - done):
+            yield shard
+        done |= shards
 
 
 async def flush_entry(client: AsyncClient, listed: ListedEntry) -> bool:

@@ -129,6 +129,8 @@ class ChangeCalls(ClientBase):
         only with `include_documents`.
 
         Raises ShardNotFoundError, or StateTooOldError if the shard must be indexed from scratch.
+        After a split, that error has the metadata `cursor`, `child_shard` and `child_cursor`, with
+        which both shards can be watched instead, without missing a change.
         """
         progress = ShardWatchProgress(shard, cursor, include_documents=include_documents)
         while True:

@@ -9,6 +9,7 @@ from collections.abc import Generator, Sequence
 from typing import Any, Unpack
 
 from mailraft.client import calls
+from mailraft.client.alias_listing import AliasListing
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.client.sync.base import ClientBase
 from mailraft.v1 import cluster_pb2, common_pb2, login_pb2
@@ -160,20 +161,16 @@ class LoginCalls(ClientBase):
 
         `deadline_s` applies to each page.
         """
-        map_response: cluster_pb2.GetClusterMapResponse = self._send(
-            cluster_pb2.GetClusterMapRequest(), self._settings.deadline_s
-        )
-        for shard in sorted(each.id for each in map_response.map.shards):
-            page_token = ""
-            while True:
-                request = login_pb2.ListAliasesRequest(
-                    shard=shard, page_size=page_size, page_token=page_token
+        listing = AliasListing(page_size)
+        while not listing.is_complete:
+            if listing.needs_map:
+                self._transport.pause(listing.pause_s)
+                map_response: cluster_pb2.GetClusterMapResponse = self._send(
+                    cluster_pb2.GetClusterMapRequest(), self._settings.deadline_s
                 )
-                response: login_pb2.ListAliasesResponse = self._read_by_name(request, deadline_s)
-                yield from response.aliases
-                page_token = response.next_page_token
-                if not page_token:
-                    break
+                listing.install(map_response.map)
+            response = self._read_by_name(listing.build_request(), deadline_s)
+            yield from listing.process(response)
 
     def _read_by_name(self, request: Any, deadline_s: float | None) -> Any:
         """Send a linearizable read about a name that may not be an account, bypassing the

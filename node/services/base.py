@@ -162,6 +162,7 @@ class HandlerCall:
         default_factory=dict
     )
     step: CallTimeSlice = field(default_factory=CallTimeSlice)
+    metadata: Iterable[tuple[str, str | bytes]] | None = None  # This is the gRPC metadata.
 
 
 class ResponseBudget:
@@ -298,7 +299,7 @@ def _wrap_upload(handler: Handler, node: NodeBackend, method: MethodDescriptor) 
                 raise errors.BadFieldError(
                     fields={"header": "must be the first message of the upload"}
                 )
-            _check_account(first.header, context)
+            metadata.check_account(context.invocation_metadata(), first.header.account_id)
             access.check_account(first.header.account_id)
             response: Message = await handler(first.header, requests, HandlerCall(node, math.inf))
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
@@ -339,13 +340,10 @@ async def _fail_call(error: Exception, method: MethodDescriptor, context: Contex
 
 
 def _create_call(request: Message, context: Context, node: NodeBackend) -> HandlerCall:
-    _check_account(request, context)
+    received = context.invocation_metadata()
+    metadata.check_account(received, getattr(request, "account_id", None))
     remaining_s: float | None = context.time_remaining()
     if remaining_s is not None and remaining_s <= 0:
         raise errors.DeadlineExceededError
-    return HandlerCall(node, node.now_s() + compute_time_budget(remaining_s, request))
-
-
-def _check_account(request: Message, context: Context) -> None:
-    account_id = getattr(request, "account_id", None)
-    metadata.check_account(context.invocation_metadata(), account_id)
+    deadline_s = node.now_s() + compute_time_budget(remaining_s, request)
+    return HandlerCall(node, deadline_s, metadata=received)

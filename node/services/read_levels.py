@@ -21,10 +21,10 @@ from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import ReadPoint, Replica
-from mailraft.node.services import convert, default_reads, validate
+from mailraft.node.services import convert, default_reads, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import cluster_pb2, common_pb2, error_pb2
-from mailraft.wire import errors, feature_levels, tokens
+from mailraft.wire import errors, feature_levels, metadata, tokens
 from mailraft.wire.read_defaults import is_default_read
 
 # How long a read waits for a lagging replica before the client must retry on another one.
@@ -350,6 +350,9 @@ def find_shard_replica(shard: int, required: int, call: HandlerCall) -> Replica:
         raise errors.ReplicaNotFoundError(
             f"replica {required} of shard {shard} is not on this node"
         )
+    if metadata.get_epoch(call.metadata):
+        # The caller's map has the shard here: it has moved, or this node has yet to apply a split.
+        raise stale_routes.make_error(call.node.cluster, shard, "has no replica on this node")
     raise errors.ShardNotFoundError(f"shard {shard} has no replica on this node")
 
 

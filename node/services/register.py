@@ -10,6 +10,7 @@ from grpc_health.v1 import health
 
 from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.search_index.manager import SearchIndex
+from mailraft.node.services import stale_routes
 from mailraft.node.services.accounts import login_state, logins, mailboxes
 from mailraft.node.services.accounts.accounts import AccountHandler
 from mailraft.node.services.base import (
@@ -91,6 +92,7 @@ def create_services(
         bind_service("LoginService", logins, login_state, logins.PasswordCheckHandler()),
         bind_service("SessionService", SessionRelay(node, stopping)),
     ]
+    services = [*map(stale_routes.guard_reads, services)]
     return [
         *services,
         bind_service("BatchService", BatchHandler(services)),

@@ -44,6 +44,7 @@ from mailraft.router.core.destinations import (
     find_delivery_destination,
     find_destination,
     find_router_destination,
+    get_routed_account,
     is_hedgeable,
 )
 from mailraft.router.core.failures import AttemptTimeoutError, LostError, make_commit_unknown
@@ -281,14 +282,19 @@ class Dispatcher:
 
         replace_unsupported_level(request, self.table.topology, self._capabilities)
         destination = self._find_destination(self.table.topology, method, request)
+        get_account = partial(get_routed_account, method, request)
         started: tuple[AsyncGenerator[Message, None], Message | None] | None = None
         if cold_reads.may_defer(request):
             with cold_reads.DeferredColdRead(request):
-                call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
+                call = RoutedCall(
+                    nodes.balancer, destination, end_s, stream=True, get_account=get_account
+                )
                 started = await self.run(call, start_stream)
             destination = cold_reads.to_cold_destination(destination)
         if started is None:
-            call = RoutedCall(nodes.balancer, destination, end_s, stream=True)
+            call = RoutedCall(
+                nodes.balancer, destination, end_s, stream=True, get_account=get_account
+            )
             started = await self.run(call, start_stream)
         return started
 
@@ -371,7 +377,14 @@ class Dispatcher:
                 destination, end_s, level, small_call, 1, hedge_key
             )
         if outcome is None or type(outcome) is BatchedAttempt:
-            call = RoutedCall(self.nodes.balancer, destination, end_s, hedge_key=hedge_key)
+            get_account = partial(get_routed_account, method, request)
+            call = RoutedCall(
+                self.nodes.balancer,
+                destination,
+                end_s,
+                hedge_key=hedge_key,
+                get_account=get_account,
+            )
             outcome = await self._call_with_retries(
                 call, small_call, level if is_batched else None, outcome
             )
@@ -389,11 +402,12 @@ class Dispatcher:
         adopted: BatchedAttempt | None,
     ) -> Any:
         """Run a small call with retries. A `level` of None means that the call is not batched."""
-        nodes, destination, balancer = self.nodes, call.destination, self.nodes.balancer
+        nodes, balancer = self.nodes, self.nodes.balancer
 
         async def send(plan: AttemptPlan) -> Any:
             nonlocal adopted
             attempt, adopted, address = adopted, None, plan.endpoint.address
+            destination = call.destination
             with tracing.client_span("try", {"shard": destination.shard, "node": address}):
                 if level is None:
                     metadata = (
@@ -442,11 +456,14 @@ class Dispatcher:
         destination = find_delivery_destination(
             self.table.topology, part.shard, write_options, idempotent=part.idempotent
         )
+        call = RoutedCall(balancer, destination, end_s, get_account=part.get_next_account)
 
         async def send(plan: AttemptPlan) -> None:
             nonlocal adopted
-            attempt, adopted = adopted, None
-            with tracing.client_span("try", {"shard": part.shard, "node": plan.endpoint.address}):
+            attempt, adopted, destination = adopted, None, call.destination
+            with tracing.client_span(
+                "try", {"shard": destination.shard, "node": plan.endpoint.address}
+            ):
                 if attempt is None:
                     message = part.build_request()
                     if traceparent := tracing.traceparent():
@@ -468,7 +485,7 @@ class Dispatcher:
                 part.record_results((await attempt.wait()).recipients[:])
 
         try:
-            await self.run(RoutedCall(balancer, destination, end_s), send, adopted)
+            await self.run(call, send, adopted)
         except errors.MailraftError as error:
             part.record_failure(error)
 

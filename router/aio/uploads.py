@@ -40,8 +40,13 @@ async def upload(
     REPLAY_MAX_BYTES, a failure is raised and the caller must resume the upload.
     """
     nodes, request_id = dispatcher.nodes, header.header.request_id
-    shard = nodes.table.topology.find_shard(header.header.account_id)
+    account_id = header.header.account_id
+    shard = nodes.table.topology.find_shard(account_id)
     destination = make_upload_destination(shard, idempotent=bool(request_id))
+    end_s = deadline_s or time.monotonic() + UPLOAD_START_S
+    call = RoutedCall(
+        nodes.balancer, destination, end_s, stream=True, get_account=lambda: account_id
+    )
     buffer = _ReplayBuffer(chunks)
 
     async def send(plan: AttemptPlan) -> blob_pb2.UploadBlobResponse:
@@ -57,7 +62,9 @@ async def upload(
                 raise
             # The retry loop will not see this error. Without the leader that it names, the caller
             # would resume the upload at the same node again and again.
-            nodes.balancer.record_failure(shard, plan.endpoint.address, error)
+            nodes.balancer.record_failure(call.destination.shard, plan.endpoint.address, error)
+            if isinstance(error, errors.StaleRouteError | errors.NotLeaderError):
+                nodes.observe_epoch(nodes.table.epoch + 1)  # The account may have another shard.
             if isinstance(error, LostError):
                 unknown = errors.CommitUnknownError(
                     f"the upload was interrupted, and its outcome is unknown: {error.message}"
@@ -65,12 +72,9 @@ async def upload(
                 raise _NotReplayableError(unknown) from None
             raise _NotReplayableError(error) from None
 
-    end_s = deadline_s or time.monotonic() + UPLOAD_START_S
     try:
         try:
-            return await dispatcher.run(
-                RoutedCall(nodes.balancer, destination, end_s, stream=True), send
-            )
+            return await dispatcher.run(call, send)
         except _NotReplayableError as not_replayable:
             raise not_replayable.error from None
     except errors.CommitUnknownError as error:

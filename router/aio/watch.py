@@ -119,7 +119,8 @@ class Watches:
             balancer.table.topology.find_shard(account_id), ReplicaTarget.LEADER
         )
         end_s = time.monotonic() + limits.DEADLINE_DEFAULT_MS / 1000
-        await self._dispatcher.run(RoutedCall(balancer, destination, end_s, stream=True), send)
+        call = RoutedCall(balancer, destination, end_s, stream=True, get_account=lambda: account_id)
+        await self._dispatcher.run(call, send)
 
 
 class _AsyncStream(WatchStream):

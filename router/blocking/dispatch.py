@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Generator, Iterable
+from functools import partial
 from typing import Any, TypeVar
 
 import grpc
@@ -24,6 +25,7 @@ from mailraft.router.core.destinations import (
     find_delivery_destination,
     find_destination,
     find_router_destination,
+    get_routed_account,
     is_hedgeable,
     make_upload_destination,
 )
@@ -88,7 +90,9 @@ class BlockingDispatcher:
             except grpc.RpcError as error:
                 raise nodes.classify_failure(address, error) from None
 
-        call = RoutedCall(nodes.balancer, self._prepare(method, request), end_s, stream=True)
+        destination = self._prepare(method, request)
+        get_account = partial(get_routed_account, method, request)
+        call = RoutedCall(nodes.balancer, destination, end_s, stream=True, get_account=get_account)
         address, responses, first = self.run(call, start)
         try:
             if first is not None:
@@ -122,7 +126,11 @@ class BlockingDispatcher:
         if self._direct:
             shard = self.find_shard(header.header.account_id)
             destination = make_upload_destination(shard, idempotent=destination.idempotent)
-        return self.run(RoutedCall(nodes.balancer, destination, end_s, stream=True), send)
+        account_id = header.header.account_id
+        call = RoutedCall(
+            nodes.balancer, destination, end_s, stream=True, get_account=lambda: account_id
+        )
+        return self.run(call, send)
 
     def deliver(
         self,
@@ -144,7 +152,12 @@ class BlockingDispatcher:
                 )
                 if not self._direct:
                     destination = destination._replace(target=ReplicaTarget.ANY)
-                call = RoutedCall(balancer, destination, time.monotonic() + share_s)
+                call = RoutedCall(
+                    balancer,
+                    destination,
+                    time.monotonic() + share_s,
+                    get_account=part.get_next_account,
+                )
                 self._deliver_to_shard(part, call, write_options)
                 if part.pending and time.monotonic() >= call.end_s:
                     timed_out.append((part, call))
@@ -152,6 +165,8 @@ class BlockingDispatcher:
                 if time.monotonic() < end_s:
                     call.end_s = end_s
                     self._deliver_to_shard(part, call, write_options)
+            for each in results:
+                self._observe_shard(each.served, end_s)
             return delivery_pb2.DeliveryResult(recipients=results)
 
     def run(self, call: RoutedCall, send: Callable[[AttemptPlan], Result]) -> Result:
@@ -188,8 +203,24 @@ class BlockingDispatcher:
         )
         if is_cold:
             destination, hedge_key = cold_reads.to_cold_destination(destination), None
-        call = RoutedCall(nodes.balancer, destination, end_s, hedge_key=hedge_key)
-        return self.run(call, lambda attempt: nodes.send_attempt(call, attempt, method, request))
+        get_account = partial(get_routed_account, method, request)
+        call = RoutedCall(
+            nodes.balancer, destination, end_s, hedge_key=hedge_key, get_account=get_account
+        )
+        response = self.run(call, lambda plan: nodes.send_attempt(call, plan, method, request))
+        self._observe_shard(getattr(response, "served", None), end_s)
+        return response
+
+    def _observe_shard(self, served: object, end_s: float) -> None:
+        """Refresh the map if a new shard has served a call, whose leader would stay unknown."""
+        topology = self.nodes.balancer.table.topology
+        if (
+            self._direct
+            and isinstance(served, common_pb2.Served)
+            and served.map_epoch > topology.epoch
+            and served.shard not in topology.shards
+        ):
+            self.nodes.refresh_map(max(0.0, end_s - time.monotonic()))
 
     def _deliver_to_shard(
         self, part: ShardDelivery, call: RoutedCall, write_options: common_pb2.WriteOptions

@@ -32,6 +32,9 @@ LONG_ATTEMPT_TIMEOUT_S = 5.0
 OUTAGE_ATTEMPT_TIMEOUT_S = 0.25
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 0.5
+# The map follows the commit of a split within moments, so the first rounds after STALE_ROUTE have
+# shorter pauses.
+STALE_ROUTE_PAUSE_MAX_S, STALE_ROUTE_ROUNDS = 0.1, 16
 ATTEMPTS_MAX = 200
 RESUME_MIN_S = 0.3  # With less time than this, unfinished work is not resumed.
 # When the retry budget is exhausted, callers get a random retry delay in this range of
@@ -232,6 +235,8 @@ class AttemptHistory:
         it.
         """
         pause_s = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2.0**self.rounds)
+        if isinstance(error, errors.StaleRouteError) and self.rounds < STALE_ROUTE_ROUNDS:
+            pause_s = min(pause_s, STALE_ROUTE_PAUSE_MAX_S)
         self.rounds += 1
         self.tried.clear()
         self._lacks_quorum = self._expects_leader = False

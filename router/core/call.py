@@ -14,7 +14,7 @@ driver for asyncio (mailraft.router.aio.dispatch) and one for threads and greenl
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 from mailraft.router.core.attempts import (
@@ -25,7 +25,8 @@ from mailraft.router.core.attempts import (
 )
 from mailraft.router.core.balancer import Balancer
 from mailraft.router.core.failures import AttemptTimeoutError, ConnectFailedError, LostError
-from mailraft.router.core.table import Endpoint
+from mailraft.router.core.map_refresh import REFRESH_INTERVAL_S
+from mailraft.router.core.table import CLUSTER, Endpoint
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors
 
@@ -71,6 +72,7 @@ class RoutedCall:
         end_s: The deadline, on the balancer's clock.
         hedge_key: The kind of read, if it may also be sent to a second replica; otherwise None.
         stream: True if an attempt opens a stream. Such attempts cause no hedging or probing.
+        get_account: Returns the account that retries follow to its new shard after a split.
     """
 
     def __init__(
@@ -81,9 +83,11 @@ class RoutedCall:
         *,
         hedge_key: Hashable = None,
         stream: bool = False,
+        get_account: Callable[[], str] | None = None,
     ) -> None:
         self.destination, self.end_s, self.hedge_key = destination, end_s, hedge_key
-        self._balancer, self._stream = balancer, stream
+        self._balancer, self._stream, self._get_account = balancer, stream, get_account
+        self._shard_lookups = 0
         self._attempts = AttemptHistory(destination, balancer.retries)
         self._endpoint: Endpoint | None = None  # The last attempt went to this endpoint.
         self._started_s = 0.0
@@ -109,6 +113,9 @@ class RoutedCall:
             if self._epoch != balancer.table.epoch:
                 self._epoch = balancer.table.epoch
                 attempts.tried.clear()
+            self._follow_account()
+        elif (step := self._look_up_shard(self.end_s - now_s)) is not None:
+            return step
         endpoint = balancer.choose(attempts)
         if endpoint is None:
             if self._error is None or not attempts.tried:
@@ -183,6 +190,28 @@ class RoutedCall:
         return AttemptPlan(
             endpoint, attempts.next_timeout_s(max(0.0, self.end_s - balancer.now())), None
         )
+
+    def _follow_account(self) -> None:
+        """Direct the next attempts to the shard that has the account in the current map."""
+        if self._get_account is None or self.destination.shard == CLUSTER:
+            return
+        account_id, attempts = self._get_account(), self._attempts
+        shard = self._balancer.table.topology.find_shard(account_id)
+        if account_id and shard != self.destination.shard:
+            self.destination = attempts.destination = self.destination._replace(shard=shard)
+            attempts.tried.clear()
+            attempts.rounds = 0
+
+    def _look_up_shard(self, remaining_s: float) -> Backoff | FetchMap | None:
+        """Return a step that refreshes the map, if the request may name the child of a split."""
+        shard, known = self.destination.shard, self._balancer.table.topology.shards
+        if shard in known or shard == CLUSTER or remaining_s <= 0:
+            return None
+        # The first refresh is skipped if another one has just been made.
+        pause, fetch = Backoff(min(REFRESH_INTERVAL_S, remaining_s)), FetchMap(remaining_s)
+        steps: tuple[Backoff | FetchMap, ...] = fetch, pause, fetch
+        self._shard_lookups += 1
+        return steps[self._shard_lookups - 1] if self._shard_lookups <= len(steps) else None
 
     def _compute_slow_after_s(self) -> float | None:
         return (

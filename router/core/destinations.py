@@ -70,6 +70,11 @@ def _make_read_destination(shard: int, to_leader: bool, is_default: bool) -> Des
     return Destination(shard, target, is_default_read=is_default)
 
 
+def get_routed_account(method: ApiMethod, request: Message) -> str:
+    """Return the account that determines the shard of a request, or "" if there is none."""
+    return get_account_id(request) if method.route in (Route.READ, Route.WRITE) else ""
+
+
 def find_router_destination(
     topology: ClusterTopology, method: ApiMethod, request: Message
 ) -> Destination:

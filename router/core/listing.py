@@ -1,6 +1,7 @@
 """The paging of ListAccounts across all shards.
 
-Shards are read in order; a page may span several.
+Shards are read in the order of shard_order.py; a page may span several. The nodes of a shard that
+was split reject a stale map, so the table has the child before the listing of the parent ends.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from mailraft.router.core.shard_order import order_shards
 from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits, tokens
@@ -43,10 +45,8 @@ class AccountListing:
             table.topology.get_endpoints(shard)  # This raises an error for an unknown shard.
         self._binding: tuple[str | int, ...] = ("ListAccounts", *chosen)
         first, self._shard_token = _parse_page_token(request.page_token, self._binding)
-        shards = chosen or sorted(table.topology.shards)
-        self._shards = [shard for shard in shards if shard >= first]
-        if self._shards[:1] != [first]:
-            self._shard_token = ""
+        self._table, self._chosen = table, chosen
+        self._plan_shards(first)
         self._remaining = min(request.page_size or limits.PAGE_SIZE_DEFAULT, limits.PAGE_SIZE_MAX)
         self._shards_queried = 0
 
@@ -74,12 +74,13 @@ class AccountListing:
 
     def record_success(self, response: Any) -> None:
         """Add the response of the current shard to the page."""
-        shard, self._shard_token = self._shards.pop(0), ""
         self.page.accounts.extend(response.accounts)
         self.page.served.extend(response.served)
         self._remaining -= len(response.accounts)
         if response.next_page_token:
-            self._end_page(shard, response.next_page_token)
+            self._end_page(self._shards[0], response.next_page_token)
+        else:
+            self._finish_shard(response.accounts[-1].account_id if response.accounts else "")
 
     def record_failure(self, error: errors.MailraftError) -> None:
         """Handle the failure of the current shard.
@@ -90,8 +91,31 @@ class AccountListing:
         temporary = isinstance(error, errors.UnavailableError | errors.TimedOutError)
         if not temporary or not self._request.return_partial_success:
             raise error
-        self.page.unreachable.append(self._shards.pop(0))
-        self._shard_token = ""
+        self.page.unreachable.append(self._shards[0])
+        self._finish_shard("")
+
+    def _plan_shards(self, first: int) -> None:
+        """Determine the shards of the current map from `first` on, or all of them for 0."""
+        self._epoch = self._table.epoch
+        self._ancestors = order_shards(self._table.topology.shards.values())
+        shards = self._chosen or list(self._ancestors)
+        if first in shards:
+            self._shards = shards[shards.index(first) :]
+        else:  # A token may come from a router with a newer map, which the call will then fetch.
+            self._shards = [first] if first else shards
+
+    def _finish_shard(self, last: str) -> None:
+        """Advance to the next shard. `last` is the last account of the response, if it had any."""
+        if self._epoch != self._table.epoch:
+            self._plan_shards(self._shards[0])
+        shard, token, self._shard_token = self._shards.pop(0), self._shard_token, ""
+        if self._chosen or not self._shards:
+            return
+        following = self._shards[0]
+        if self._ancestors[following] == self._ancestors[shard]:
+            # The parent may have listed some accounts of the child before it was split.
+            last = last or tokens.decode_account_position(token, [shard])[1]
+            self._shard_token = tokens.encode_account_position([following], following, last)
 
     def _end_page(self, shard: int, shard_token: str) -> None:
         """End the page with a token that resumes at the given shard and its own page token."""

@@ -39,6 +39,13 @@ class ShardDelivery:
         self.idempotent = bool(delivery.request_id)
         self._delivery, self._results = delivery, results
 
+    def get_next_account(self) -> str:
+        """Return the first pending recipient, whose shard the next attempt goes to.
+
+        After a split, a node serves the recipients whose shards it leads, and the rest are retried.
+        """
+        return self._delivery.recipients[self.pending[0]].account_id
+
     def build_request(self) -> delivery_pb2.Delivery:
         """Return the Delivery message for the recipients that are still pending."""
         recipients = self._delivery.recipients

@@ -119,8 +119,18 @@ class Forwarder:
 
     def _wrap_stream(self, method: ApiMethod, local: Behavior, remote: Behavior) -> Behavior:
         async def call(request: Any, context: Context) -> AsyncIterator[Any]:
-            is_remote = await self._may_forward(context) and not self._is_local(method, request)
-            async for response in (remote if is_remote else local)(request, context):
+            may_forward = await self._may_forward(context) and not _names_replica(request)
+            if not may_forward or self._is_local(method, request):
+                try:
+                    async for response in local(request, context):
+                        may_forward = False
+                        yield response
+                except errors.StaleRouteError:
+                    if not (may_forward and _has_time(context)):
+                        raise
+                else:
+                    return
+            async for response in remote(request, context):
                 yield response
 
         return call

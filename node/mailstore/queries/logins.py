@@ -11,9 +11,8 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.accounts.logins import alias_key
 from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.splits import ownership
 from mailraft.v1 import error_pb2
-
-_FIRST, _END = keys.ALIASES
 
 
 def list_passwords(view: View, account_id: str) -> list[tuple[str, record_pb2.PasswordRecord]]:
@@ -46,19 +45,16 @@ def get_alias(view: View, name: str) -> record_pb2.AliasRecord:
 
 
 def scan_aliases(
-    view: View, after: bytes, count: int | None = None
+    view: View, after: bytes, count: int | None = None, slots: range = ownership.ALL_SLOTS
 ) -> Iterator[tuple[bytes, str, record_pb2.AliasRecord]]:
     """Yield the key, name and record of each alias in the shard whose key follows `after`.
 
     An empty `after` starts at the first alias.
     """
-    for key, value in islice(view.scan(_start_key_after(after), _END), count):
+    start, end = max(after + b"\0", keys.alias(slots.start)), keys.alias(slots.stop)
+    for key, value in islice(view.scan(min(start, end), end), count):
         yield key, keys.alias_name(key), record_pb2.AliasRecord.FromString(value)
 
 
-def has_more_aliases(view: View, after: bytes) -> bool:
-    return next(view.scan(_start_key_after(after), _END), None) is not None
-
-
-def _start_key_after(after: bytes) -> bytes:
-    return after + b"\0" if after else _FIRST
+def has_more_aliases(view: View, after: bytes, slots: range = ownership.ALL_SLOTS) -> bool:
+    return any(scan_aliases(view, after, 1, slots))

@@ -24,6 +24,7 @@ from mailraft.node.mailstore.accounts.account_change import (
 )
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, mailbox_not_found_error
 from mailraft.node.mailstore.queries import deleted_mailboxes
+from mailraft.node.mailstore.splits import ownership
 from mailraft.v1 import error_pb2
 
 ROWS_MAX = 1_000  # The maximum number of records in one page.
@@ -102,14 +103,17 @@ def get_account_state(view: View, account_id: str) -> command_pb2.AccountState:
     return to_account_state(get_account(view, account_id))
 
 
-def scan_account_names(view: View, after: str) -> Iterator[tuple[str, bytes]]:
+def scan_account_names(
+    view: View, after: str, slots: range = ownership.ALL_SLOTS
+) -> Iterator[tuple[str, bytes]]:
     """Yield the id and key prefix of each existing or deleted account that follows `after`.
 
     An empty `after` starts at the first account. Each account costs one seek, however many messages
     it has. The order is stable but not alphabetical.
     """
     start = keys.prefix_end(account_key_prefix(after)) if after else b""
-    while key := next(view.scan(start, keys.SHARD_ROWS), (b"", b""))[0]:
+    start, end = max(start, keys.U16.pack(slots.start)), keys.U16.pack(slots.stop)
+    while start < end and (key := next(view.scan(start, end), (b"", b""))[0]):
         name = keys.parse_account(key)
         prefix = key[: keys.ACCOUNT_HEADER_BYTES + len(name)]
         start = keys.prefix_end(prefix)
@@ -117,14 +121,14 @@ def scan_account_names(view: View, after: str) -> Iterator[tuple[str, bytes]]:
 
 
 def list_accounts(
-    view: View, after: str, count: int
+    view: View, after: str, count: int, slots: range | None = None
 ) -> tuple[list[tuple[str, record_pb2.AccountRecord]], str]:
     """Return a page of the shard's accounts that follow `after`, and the next `after`.
 
-    The second result is empty after the last page.
+    The second result is empty after the last page. `slots` defaults to those that the shard owns.
     """
     records: list[tuple[str, record_pb2.AccountRecord]] = []
-    for name, prefix in scan_account_names(view, after):
+    for name, prefix in scan_account_names(view, after, slots or ownership.read_slots(view)):
         if len(records) >= _clamp_page_size(count):
             return records, records[-1][0]
         stored = view.get(keys.account_record(prefix))

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.mailstore.accounts.accounts import INBOX
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.accounts.logins import check_alias_targets
 from mailraft.node.services.accounts.usage import UsageCalculator
 from mailraft.node.services.base import HandlerCall, ResponseBudget
@@ -18,7 +17,8 @@ from mailraft.node.services.reading import documents
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import account_pb2 as pb
 from mailraft.v1 import error_pb2
-from mailraft.wire import errors, tokens
+from mailraft.wire import errors, metadata, tokens
+from mailraft.wire.slots import SLOTS
 
 FREEZE_MAX_MS = 60_000
 _UPDATABLE_FIELDS = (
@@ -120,8 +120,9 @@ class AccountHandler:
             return pb.UpdateAccountResponse(served=result.served)
         record = result.reply.account
         if record.doomed_mailboxes:
-            replica = call.node.replica_for_account(request.account_id)
-            current = await self._usage.read_account(replica, request.account_id, call)
+            with stale_routes.after_commit():
+                replica = call.node.replica_for_account(request.account_id)
+                current = await self._usage.read_account(replica, request.account_id, call)
             record.used_messages, record.used_bytes = current.used_messages, current.used_bytes
         return pb.UpdateAccountResponse(
             state=result.state,
@@ -165,15 +166,17 @@ class AccountHandler:
         shards = sorted(set(request.shards)) or sorted(
             group for group, replica in local_replicas.items() if replica.leadership.leading
         )
-        token_scope: tuple[str | int, ...] = ("ListAccounts", *sorted(set(request.shards)))
-        first_shard, after = _parse_page_token(request.page_token, token_scope)
-        page = _AccountPage(self._usage, token_scope, validate.resolve_page_size(request.page_size))
+        chosen = sorted(set(request.shards))
+        first_shard, after = tokens.decode_account_position(request.page_token, chosen)
+        page = _AccountPage(self._usage, chosen, validate.resolve_page_size(request.page_size))
         for shard in (shard for shard in shards if shard >= first_shard):
             resume = after if shard == first_shard else ""
             replica = local_replicas.get(shard)
             try:
                 if replica is None:
-                    raise _make_no_local_replica_error(shard, call.node.cluster)
+                    raise stale_routes.make_error(
+                        call.node.cluster, shard, "has no replica on this node"
+                    )
                 full = await page.add(replica, resume, level, call)
             except errors.UnavailableError:
                 if not request.return_partial_success:
@@ -188,11 +191,9 @@ class AccountHandler:
 class _AccountPage:
     """Builds one page of a ListAccounts response, shard by shard."""
 
-    def __init__(
-        self, usage: UsageCalculator, token_scope: tuple[str | int, ...], count: int
-    ) -> None:
+    def __init__(self, usage: UsageCalculator, chosen: list[int], count: int) -> None:
         self.response = pb.ListAccountsResponse()
-        self._usage, self._token_scope, self._remaining = usage, token_scope, count
+        self._usage, self._chosen, self._remaining = usage, chosen, count
         self._budget = ResponseBudget()
 
     async def add(
@@ -202,10 +203,11 @@ class _AccountPage:
         full.
         """
         if not self._remaining:
-            return self._set_next_page_token(replica, after)
+            return self._set_next_page_token(replica.group, after)
         point = await read_levels.wait_for_level(replica, level, call)
+        slots = stale_routes.read_listed_slots(replica, call)
         self.response.served.append(read_levels.make_served(replica, point, call))
-        records, next_after = queries.list_accounts(point.view, after, self._remaining)
+        records, next_after = queries.list_accounts(point.view, after, self._remaining, slots)
         for account_id, stored in records:
             record = stored
             if record.doomed_mailboxes:
@@ -218,26 +220,18 @@ class _AccountPage:
             account.predecessor_deleted_time_ms = queries.deletion_time_ms(replica.view, account_id)
             account.last_login_time_ms = logins.get_last_login_ms(replica.view, account_id)
             if not self._budget.take(account.ByteSize()):
-                return self._set_next_page_token(replica, after)
+                return self._set_next_page_token(replica.group, after)
             self._remaining -= 1
             self.response.accounts.append(account)
             after = account_id
-        return bool(next_after) and self._set_next_page_token(replica, next_after)
+        if not next_after and slots.stop < SLOTS and metadata.is_routed(call.metadata):
+            # Routers up to 0.5.0 look for new shards only when they begin a page.
+            return self._set_next_page_token(replica.group + 1, after)
+        return bool(next_after) and self._set_next_page_token(replica.group, next_after)
 
-    def _set_next_page_token(self, replica: Replica, after: str) -> bool:
-        position = replica.group.to_bytes(4) + after.encode()
-        self.response.next_page_token = tokens.encode_page_token(self._token_scope, position)
+    def _set_next_page_token(self, shard: int, after: str) -> bool:
+        self.response.next_page_token = tokens.encode_account_position(self._chosen, shard, after)
         return True
-
-
-def _parse_page_token(token: str, token_scope: tuple[str | int, ...]) -> tuple[int, str]:
-    if not token:
-        return 0, ""
-    position = tokens.decode_page_token(token, token_scope)
-    try:
-        return int.from_bytes(position[:4]), position[4:].decode()
-    except UnicodeDecodeError:
-        raise errors.BadPageTokenError from None
 
 
 def _build_update_action(request: pb.UpdateAccountRequest) -> command_pb2.UpdateAccount:
@@ -263,12 +257,3 @@ def _build_update_action(request: pb.UpdateAccountRequest) -> command_pb2.Update
         action.set_attributes = True
         action.attributes.extend(convert.to_attribute_records(account.attributes.items()))
     return action
-
-
-def _make_no_local_replica_error(shard: int, cluster: ClusterView) -> errors.StaleRouteError:
-    return errors.StaleRouteError(
-        f"shard {shard} has no replica on this node",
-        detail=error_pb2.StaleRoute(
-            epoch=cluster.epoch, shard=shard, cluster_id=cluster.cluster_id
-        ),
-    )

@@ -15,7 +15,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.accounts.login_state import LastLoginWriter
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.writing import mutations
@@ -281,16 +281,17 @@ async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.L
     token_scope = ("ListAliases", request.shard)
     after = tokens.decode_page_token(request.page_token, token_scope) if request.page_token else b""
     view, served = await _read_replica(replica, request.read_options, call)
+    slots = stale_routes.read_listed_slots(replica, call)
     response, budget = pb.ListAliasesResponse(served=served), ResponseBudget()
     for key, name, record in logins.scan_aliases(
-        view, after, validate.resolve_page_size(request.page_size)
+        view, after, validate.resolve_page_size(request.page_size), slots
     ):
         alias = _to_alias(name, record)
         if not budget.take(alias.ByteSize()):
             break
         response.aliases.append(alias)
         after = key
-    if logins.has_more_aliases(view, after):
+    if logins.has_more_aliases(view, after, slots):
         response.next_page_token = tokens.encode_page_token(token_scope, after)
     return response
 

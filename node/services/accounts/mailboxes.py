@@ -8,7 +8,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
-from mailraft.node.services import convert, validate
+from mailraft.node.services import convert, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
@@ -71,7 +71,8 @@ async def UpdateMailbox(
     )
     if result.is_pending:
         return pb.UpdateMailboxResponse(served=result.served)
-    view = call.node.replica_for_account(request.account_id).view
+    with stale_routes.after_commit():
+        view = call.node.replica_for_account(request.account_id).view
     keywords = queries.list_keywords(view, request.account_id, action.mailbox)
     return pb.UpdateMailboxResponse(
         state=result.state,

@@ -17,6 +17,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import deleted_mailboxes, queries
 from mailraft.node.replica.shard import Replica
+from mailraft.node.services import stale_routes
 from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import HandlerCall
 from mailraft.wire import errors
@@ -72,6 +73,8 @@ class UsageCalculator:
                     "deletion; retry the request"
                 )
             await asyncio.sleep(0)
+            # Both sides of a split would otherwise add to the same cached counts.
+            stale_routes.check_owner(replica, account_id, call)
 
     def _get_counts(
         self, account_id: str, record: record_pb2.AccountRecord

@@ -22,6 +22,7 @@ from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
+from mailraft.node.services import stale_routes
 from mailraft.node.services.base import ColdStorageHost, HandlerCall
 from mailraft.node.services.writing.content import (
     INLINE_MAX_BYTES,
@@ -199,16 +200,17 @@ async def resolve_blob(
     reply. Raises BLOB_NOT_FOUND, BLOB_CORRUPT, or OVERLOADED if the call's budget is exhausted.
     """
     body_position = record_pb2.BodyPosition(index=position[0], ordinal=position[1])
-    try:
-        row = await _find_accessible_blob(replica, account_id, position, call)
-    except MailstoreError:
-        sha256 = _find_first_attempt_sha256(replica.view, account_id, request_id, body_position)
-        if sha256 is None:
-            raise
-        return ResolvedBlob(body_position, sha256, b"")
-    first = list_bodies(row)[0]  # The first body contains the message header.
-    budget.consume(first.size_bytes)
-    head = await read_body(replica, first, call)
+    with stale_routes.owning(replica, account_id, call):
+        try:
+            row = await _find_accessible_blob(replica, account_id, position, call)
+        except MailstoreError:
+            sha256 = _find_first_attempt_sha256(replica.view, account_id, request_id, body_position)
+            if sha256 is None:
+                raise
+            return ResolvedBlob(body_position, sha256, b"")
+        first = list_bodies(row)[0]  # The first body contains the message header.
+        budget.consume(first.size_bytes)
+        head = await read_body(replica, first, call)
     return ResolvedBlob(body_position, row.sha256, resolve_derived(client_derived, head)[0])
 
 

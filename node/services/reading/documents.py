@@ -6,11 +6,12 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.documents import validation
 from mailraft.node.mailstore.queries import changes_shard, documents
-from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import account_pb2
 from mailraft.v1 import document_pb2 as pb
 from mailraft.wire import limits, tokens
+from mailraft.wire.slots import compute_slot
 
 # A page ends after this many rows even if it is empty, because expired documents are skipped.
 SCANNED_ROWS_MAX = 2_000
@@ -81,7 +82,9 @@ async def ListDueDocuments(
     response = pb.ListDueDocumentsResponse(served=read_levels.make_served(replica, point, call))
     page = _DocumentPage(request.page_size, with_content=request.with_content)
     due_by_ms = request.due_by_time_ms or now_ms
-    for position, entry in documents.scan_due(view, collections, due_by_ms, now_ms, after):
+    slots = stale_routes.read_listed_slots(replica, call)
+    for position, found in documents.scan_due(view, collections, due_by_ms, now_ms, after):
+        entry = found if found and compute_slot(found.account_id) in slots else None
         if not (page.take("", None) if entry is None else page.take(entry.name, entry.record)):
             response.next_page_token = tokens.encode_page_token(scope, after)
             break

@@ -24,6 +24,7 @@ from mailraft.node.mailstore.accounts.account_change import (
 from mailraft.node.mailstore.queries import filters, queries
 from mailraft.node.mailstore.queries.deleted_mailboxes import decode_visible_message
 from mailraft.node.mailstore.queries.text_conditions import TextFilter, TextVerdicts
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.query_index import threads
 from mailraft.node.query_index.account_index import AccountIndex
 from mailraft.node.query_index.cache import QueryCache
@@ -146,6 +147,8 @@ class QueryRunner:
         replica = first.replica
         if replica.stopped:
             raise replica.lagging_error("the replica is not running")
+        # Calls on both sides of a split would otherwise reset the same index in turn.
+        ownership.check_owned(view, account_id)
         account = self.cache.read_account(replica, view, account_key_prefix(account_id))
         # The call was admitted for one incarnation, and must not see the mail of its successor.
         if account is None or _get_incarnation(account.record) != _get_incarnation(first.account):

@@ -12,14 +12,16 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass
+from functools import partial
 
-from mailraft.node.common.interfaces import Delete, DeleteRange, Effect, Put
+from mailraft.node.common.interfaces import CommitFork, Delete, DeleteRange, Effect, Put
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import changes, queries
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall, NodeBackend, to_error
 from mailraft.node.services.watching.changes import (
     TYPES_BY_KIND,
@@ -111,7 +113,9 @@ class _WatchHub:
         self._streams.setdefault(subscription.key, {})[stream] = account_id
         stop_listening, count = self._listening.get(subscription.replica, (None, 0))
         if stop_listening is None:
-            stop_listening = subscription.replica.listen(self._on_applied)
+            stop_listening = subscription.replica.listen(
+                partial(self._on_applied, subscription.replica)
+            )
         self._listening[subscription.replica] = stop_listening, count + 1
 
     def remove(self, stream: _AccountWatchStream, subscription: _AccountSubscription) -> None:
@@ -125,12 +129,17 @@ class _WatchHub:
         else:
             stop_listening()
 
-    def _on_applied(self, effects: tuple[Effect, ...]) -> None:
+    def _on_applied(self, replica: Replica, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             match effect:
                 case Put(key) | Delete(key):
                     if keys.is_account_record(key):
                         self._notify_streams(key)
+                case CommitFork():
+                    record = ownership.read_split(replica.view)
+                    for key in self._streams:
+                        if record.last_slot < keys.parse_slot(key) <= record.retained_last_slot:
+                            self._notify_streams(key)
                 case DeleteRange(start, end) if start < keys.SHARD_ROWS:
                     for key in [key for key in self._streams if start <= key < end]:
                         self._notify_streams(key)
@@ -229,7 +238,9 @@ class _AccountWatchStream:
             if subscribe.since_state
             else None
         )
-        snapshot = await self._read_account(account_id, since)
+        call = HandlerCall(self._node, self._node.now_s() + SUBSCRIBE_DEADLINE_S)
+        with stale_routes.owning(self._node.replica_for_account(account_id), account_id, call):
+            snapshot = await self._read_account(account_id, since, call)
         # Nothing below awaits, so no change can be missed before the subscription is registered.
         is_subscribed = account_id in self._subscriptions
         if not is_subscribed and len(self._subscriptions) >= ACCOUNTS_PER_STREAM_MAX:
@@ -254,9 +265,8 @@ class _AccountWatchStream:
         self.mark_changed(account_id)
 
     async def _read_account(
-        self, account_id: str, since: tokens.StateToken | None
+        self, account_id: str, since: tokens.StateToken | None, call: HandlerCall
     ) -> read_levels.AccountReadView:
-        call = HandlerCall(self._node, self._node.now_s() + SUBSCRIBE_DEADLINE_S)
         options = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_SESSION)
         if since is not None:
             return await read_levels.read_account(account_id, with_min_state(options, since), call)
@@ -330,6 +340,7 @@ class _AccountWatchStream:
     def _build_change(self, account_id: str) -> pb.WatchChange | None:
         subscription = self._subscriptions[account_id]
         view = subscription.view = subscription.replica.view
+        ownership.check_owned(view, account_id)
         current = convert.to_state(queries.get_account_state(view, account_id))
         if current.incarnation != subscription.since.incarnation:
             raise errors.StateTooOldError(

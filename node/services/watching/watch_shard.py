@@ -4,7 +4,8 @@ Like Watch, it queues only the ids of changed accounts, and reads their change r
 stream can send more. The cursor is a time on the shard's clock up to which all changes were sent,
 so it is valid on every replica. Changes in exactly that millisecond may be sent twice. The cursor
 also identifies the shard's history, because changes that were already sent may be lost after a
-forced recovery from the loss of a majority.
+forced recovery from the loss of a majority. Finally, it records the slots that it covers, so that a
+split ends the stream with one cursor for each side.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from mailraft.node.consensus import forcing
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.queries import changes_shard, queries
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.watching.changes import TYPES_BY_KIND
 from mailraft.v1 import change_pb2 as pb
 from mailraft.wire import errors, tokens
+from mailraft.wire.slots import SLOTS, compute_slot
 
 HEARTBEAT_S = 15.0
 CHECK_INTERVAL_S = 1.0
@@ -37,6 +39,8 @@ CHANGES_PER_RESPONSE_MAX = 1_000
 # The history number is in the bits above the time. It is 0 until a forced recovery.
 _CURSOR = struct.Struct(">Q")
 _TIME_BITS = 48
+# The end of the covered slots follows only after a split, because older nodes cannot parse it.
+_END_SLOT = struct.Struct(">H")
 
 
 class WatchShardHandler:
@@ -64,10 +68,12 @@ class WatchShardHandler:
             request.shard,
             forcing.history_number(point.index),
             changes_shard.read_clock_ms(point.view),
+            stale_routes.read_shard_slots(replica, call.node.cluster).stop,
         )
         if request.cursor:
             since = _parse_cursor(request, since.history)
         changes_shard.check_time(point.view, since.time_ms)
+        _check_slots(replica, since, call)
         changed_accounts = _ChangedAccounts(scan_all=bool(request.cursor))
         stop_listening = replica.listen(changed_accounts.on_applied)
         try:
@@ -95,6 +101,7 @@ class WatchShardHandler:
             if replica.view is not view:  # The replica has installed a snapshot.
                 view = replica.view
                 changed_accounts.scan_all = True
+            slots = _check_slots(replica, since, call)
             if not changed_accounts.has_changes:
                 if call.node.now_s() - last_sent_s >= HEARTBEAT_S:
                     yield since.make_response()
@@ -103,9 +110,10 @@ class WatchShardHandler:
                 continue
             # Later changes belong to the next round, and their times are at least this value.
             until_ms = changes_shard.read_clock_ms(view)
-            async for name in _iterate_accounts(replica, changed_accounts):
+            async for name in _iterate_accounts(replica, changed_accounts, slots):
                 after = 0
                 while True:
+                    _check_slots(replica, since, call)
                     changes, after = changes_shard.list_changes_since(
                         replica.view, name, since.time_ms, after
                     )
@@ -116,6 +124,7 @@ class WatchShardHandler:
                         yield since.make_response(_to_shard_change(name, each) for each in part)
                     if not after:
                         break
+            _check_slots(replica, since, call)  # The scan may have missed pruned accounts.
             since = since._replace(time_ms=until_ms)
             yield since.make_response()
             last_sent_s = call.node.now_s()
@@ -127,11 +136,38 @@ class _ShardCursor(NamedTuple):
     shard: int
     history: int
     time_ms: int
+    end_slot: int
+
+    def encode(self) -> str:
+        position = _CURSOR.pack(self.history << _TIME_BITS | self.time_ms)
+        if self.end_slot < SLOTS:
+            position += _END_SLOT.pack(self.end_slot)
+        return tokens.encode_page_token(("WatchShard", self.shard), position)
 
     def make_response(self, changes: Iterable[pb.ShardChange] = ()) -> pb.WatchShardResponse:
-        position = _CURSOR.pack(self.history << _TIME_BITS | self.time_ms)
-        cursor = tokens.encode_page_token(("WatchShard", self.shard), position)
-        return pb.WatchShardResponse(cursor=cursor, changes=changes)
+        return pb.WatchShardResponse(cursor=self.encode(), changes=changes)
+
+
+def _check_slots(replica: Replica, cursor: _ShardCursor, call: HandlerCall) -> range:
+    """Return the slots of a cursor, or raise STATE_TOO_OLD for the first split that follows it."""
+    cluster = call.node.cluster
+    slots = stale_routes.read_shard_slots(replica, cluster)
+    if cursor.end_slot <= slots.stop:
+        return range(slots.start, cursor.end_slot)
+    children = cluster.list_children(replica.group).items()
+    later = [(slot, child) for child, slot in children if slot < cursor.end_slot]
+    if not later:
+        raise stale_routes.make_error(cluster, replica.group, "has a child that the map lacks")
+    slot, child = max(later)
+    raise errors.StateTooOldError(
+        f"shard {child} was split off shard {replica.group}; watch both with the cursors in the "
+        "metadata of this error, or resynchronize both in full",
+        metadata={
+            "cursor": cursor._replace(end_slot=slot).encode(),
+            "child_shard": str(child),
+            "child_cursor": cursor._replace(shard=child).encode(),
+        },
+    )
 
 
 class _ChangedAccounts:
@@ -175,18 +211,19 @@ class _ChangedAccounts:
 
 
 async def _iterate_accounts(
-    replica: Replica, changed_accounts: _ChangedAccounts
+    replica: Replica, changed_accounts: _ChangedAccounts, slots: range
 ) -> AsyncGenerator[str, None]:
     names, after = changed_accounts.take(), ""
     if names is not None:
         for name in names:
-            yield name
+            if compute_slot(name) in slots:
+                yield name
         return
     while True:
         page = [
             name
             for name, _ in islice(
-                queries.scan_account_names(replica.view, after), SCAN_CHUNK_ACCOUNTS
+                queries.scan_account_names(replica.view, after, slots), SCAN_CHUNK_ACCOUNTS
             )
         ]
         for name in page:
@@ -204,12 +241,15 @@ def _parse_cursor(request: pb.WatchShardRequest, history: int) -> _ShardCursor:
     """
     try:
         position = tokens.decode_page_token(request.cursor, ("WatchShard", request.shard))
-        (encoded,) = _CURSOR.unpack(position)
+        (encoded,) = _CURSOR.unpack_from(position)
+        (end_slot,) = _END_SLOT.unpack(position[_CURSOR.size :] or _END_SLOT.pack(SLOTS))
     except (errors.BadPageTokenError, struct.error):
         raise validate.bad_field_error(
             "cursor", "must be a cursor from a WatchShard response for this shard"
         ) from None
-    cursor = _ShardCursor(request.shard, encoded >> _TIME_BITS, encoded & (1 << _TIME_BITS) - 1)
+    cursor = _ShardCursor(
+        request.shard, encoded >> _TIME_BITS, encoded & (1 << _TIME_BITS) - 1, min(end_slot, SLOTS)
+    )
     if cursor.history != history:
         raise errors.StateTooOldError(
             "the shard was force-recovered after losing its majority, so changes that were "

@@ -8,7 +8,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.messages import undelete
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, read_levels, validate
+from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.writing import mutations, selection
@@ -63,14 +63,16 @@ async def UndeleteMessages(
     await clearing.finish(replica, request.account_id, call, requested.messages)
     if request.validate_only:
         options = common_pb2.ReadOptions(incarnation=request.write_options.incarnation)
-        snapshot = await read_levels.read_account(request.account_id, options, call)
-        action = await _resolve_time_selector(replica, requested, call)
+        with stale_routes.owning(replica, request.account_id, call):
+            snapshot = await read_levels.read_account(request.account_id, options, call)
+            action = await _resolve_time_selector(replica, requested, call)
         now_ms = call.node.wall_ms()
         outcome = undelete.preview(replica.view, request.account_id, now_ms, action)
         state, served = snapshot.state, snapshot.served
     else:
         action = command_pb2.UndeleteMessages()
-        action.CopyFrom(await _resolve_time_selector(replica, requested, call))
+        with stale_routes.owning(replica, request.account_id, call):
+            action.CopyFrom(await _resolve_time_selector(replica, requested, call))
         if call.node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
             action.ignore_quota = request.ignore_quota
         result = await mutations.commit_action(

@@ -10,16 +10,19 @@ from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1 import command_pb2, split_pb2
 from mailraft.node.common.interfaces import Proposal
+from mailraft.node.mailstore.splits import ownership
+from mailraft.node.replica.commands import affected_accounts
 from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, validate, write_levels
+from mailraft.node.services import convert, stale_routes, validate, write_levels
 from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import HandlerCall, run_concurrently
 from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors
+from mailraft.wire.slots import compute_slot
 
 
 class WriteRequest(Protocol):
@@ -208,7 +211,10 @@ async def write_all(
     if level.is_accepted_level and not _needs_reply(replica, _get_command(proposals[0])):
         [proposal] = proposals
         await _accept(replica, proposal, call)
-        return [WriteResult(command_pb2.Reply(), write_levels.make_accepted_served(replica, call))]
+        # A split may have overtaken the command, which is then repeated to learn its outcome.
+        if not (replica.stopped or _may_follow_split(replica, _get_command(proposal))):
+            accepted = write_levels.make_accepted_served(replica, call)
+            return [WriteResult(command_pb2.Reply(), accepted)]
     results: list[WriteResult | errors.MailraftError] = []
     served: dict[int, common_pb2.Served] = {}  # Keyed by log index.
     for outcome in await _propose_all(replica, proposals, call):
@@ -219,6 +225,10 @@ async def write_all(
             if outcome.index not in served:
                 served[outcome.index] = await level.wait_until_met(replica, outcome, call)
             results.append(WriteResult(reply, served[outcome.index]))
+        except errors.StaleRouteError:  # The state machine does not know the epoch.
+            results.append(
+                stale_routes.make_error(call.node.cluster, replica.group, stale_routes.MOVED)
+            )
         except errors.MailraftError as error:
             results.append(error)
     return results
@@ -355,7 +365,24 @@ def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Hand
 
 def _needs_reply(replica: Replica, command: command_pb2.Command) -> bool:
     """Return whether the command must be served at QUORUM although ACCEPTED was requested."""
-    return _selects_by_uid(command) or incarnations.needs_replacement_id(replica.view, command)
+    return (
+        _selects_by_uid(command)
+        or incarnations.needs_replacement_id(replica.view, command)
+        or _may_follow_split(replica, command)
+    )
+
+
+def _may_follow_split(replica: Replica, command: command_pb2.Command) -> bool:
+    """Return whether the log may have the commit of a split that makes the shard reject a command.
+
+    A commit is proposed only after every full replica has applied the beginning of the split.
+    """
+    if ownership.read_slots(replica.view) is ownership.ALL_SLOTS:
+        return False
+    record = ownership.read_split(replica.view)
+    is_copying = record.phase == split_pb2.SPLIT_PHASE_COPYING
+    end = record.split_slot if is_copying else record.last_slot + 1
+    return any(compute_slot(each) >= end for each in affected_accounts(command))
 
 
 def _selects_by_uid(command: command_pb2.Command) -> bool:

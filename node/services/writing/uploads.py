@@ -17,7 +17,7 @@ from mailraft.node.mailstore.accounts.incarnations import find_request_result
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import convert, validate, write_levels
+from mailraft.node.services import convert, stale_routes, validate, write_levels
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import incarnations, mutations
@@ -59,6 +59,10 @@ class UploadHandler:
         self._running += 1
         try:
             return await _UploadStream(replica, header, call).run(requests)
+        except errors.StaleRouteError:  # The state machine does not know the epoch.
+            raise stale_routes.make_error(
+                call.node.cluster, replica.group, stale_routes.MOVED
+            ) from None
         finally:
             self._running -= 1
 
@@ -99,7 +103,8 @@ class _UploadStream:
             return await self._confirm(stored, committed)
         outcome = reply.upload
         if not outcome.HasField("blob"):
-            await self._resume(outcome.offset_bytes)
+            with stale_routes.owning(self._replica, header.account_id, self._make_call()):
+                await self._resume(outcome.offset_bytes)
             committed, outcome = await self._receive(requests)
         return pb.UploadBlobResponse(
             state=convert.to_state_token(mutations.unwrap_reply(committed).state),

@@ -59,6 +59,20 @@ def test_a_write_follows_a_redirect_to_the_new_leader() -> None:
     assert next_address(fixture.make_call(WRITE)) == "c"
 
 
+def test_a_call_follows_its_account_to_the_child_of_a_split() -> None:
+    """The next attempt goes to the leader of the shard that the refreshed map names."""
+    fixture, split = CallFixture(), make_cluster_map(leader=3)
+    call = fixture.make_call(WRITE, get_account=lambda: "alice")
+    assert next_address(call) == "a"
+    call.record_failure(errors.StaleRouteError())
+    assert isinstance(call.next_step(), FetchMap)
+    split.epoch += 1
+    split.shards[0].id = split.slots[0].shard = 2
+    split.shards.extend(make_cluster_map(leader=1).shards)
+    fixture.balancer.install(split)
+    assert (next_address(call), call.destination.shard) == ("c", 2)
+
+
 def test_an_election_is_awaited_in_rounds_until_the_deadline() -> None:
     """Each round tries every replica and then pauses. At the deadline, the last error is raised."""
     fixture = CallFixture()
