@@ -343,7 +343,8 @@ class MessageServiceServicer:
 
     def WatchShard(self, request, context):
         """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
-        METHOD_NOT_ALLOWED.
+        METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
+        `child_cursor`, with which both shards can be watched without missing a change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

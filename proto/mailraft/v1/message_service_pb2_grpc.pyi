@@ -136,7 +136,8 @@ class MessageServiceStub:
     """
     WatchShard: _grpc.UnaryStreamMultiCallable[_change_pb2.WatchShardRequest, _change_pb2.WatchShardResponse]
     """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
-    METHOD_NOT_ALLOWED.
+    METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
+    `child_cursor`, with which both shards can be watched without missing a change.
     """
     WaitCommitted: _grpc.UnaryUnaryMultiCallable[_message_service_pb2.WaitCommittedRequest, _message_service_pb2.WaitCommittedResponse]
     """Waits until the outcome of a mutation is known, typically one that was acknowledged at
@@ -248,7 +249,8 @@ class MessageServiceAsyncStub(MessageServiceStub):
     """
     WatchShard: _aio.UnaryStreamMultiCallable[_change_pb2.WatchShardRequest, _change_pb2.WatchShardResponse]  # type: ignore[assignment]
     """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
-    METHOD_NOT_ALLOWED.
+    METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
+    `child_cursor`, with which both shards can be watched without missing a change.
     """
     WaitCommitted: _aio.UnaryUnaryMultiCallable[_message_service_pb2.WaitCommittedRequest, _message_service_pb2.WaitCommittedResponse]  # type: ignore[assignment]
     """Waits until the outcome of a mutation is known, typically one that was acknowledged at
@@ -483,7 +485,8 @@ class MessageServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_change_pb2.WatchShardResponse], _abc.AsyncIterator[_change_pb2.WatchShardResponse]]:
         """Streams all changes in a shard, for use by indexers. Errors: SHARD_NOT_FOUND, STATE_TOO_OLD,
-        METHOD_NOT_ALLOWED.
+        METHOD_NOT_ALLOWED. After a split, STATE_TOO_OLD has the metadata `cursor`, `child_shard` and
+        `child_cursor`, with which both shards can be watched without missing a change.
         """
 
     @_abc_1.abstractmethod
