@@ -415,7 +415,7 @@ class NodeServer:
             self._start_task(self.cold.scheduler.run(sleep), "cold storage")
             claims = self.cold.claims.run(self.cold.context, self._replicas_to_maintain, sleep)
             self._start_task(claims, "cold storage claims")
-            self._start_task(self.cold.reclaimer.run(sleep), "cold disk space")
+        self._start_task(self.cold.reclaimer.run(sleep), "disk space of bodies")
         return f"{options.listen_address.rpartition(':')[0]}:{port}"
 
     async def stop(self, grace_s: float) -> None:

@@ -3,7 +3,8 @@
 Three things hold that space. A body is kept for as long as its entry is in the log, which a quiet
 shard would not compact for months. RocksDB then keeps it in a blob file until garbage collection,
 and in the write-ahead log until all memtables are flushed. The same applies to the second copy of a
-recalled body, which the recalling entry carries.
+recalled body, which the recalling entry carries, and to the bodies that are pruned after a split,
+so this task also runs on a node without a bucket.
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ from mailraft.node.consensus.messages import ReleaseLog
 from mailraft.node.engine.disk_space import GARBAGE_RATIO
 from mailraft.node.engine.errors import CorruptionError, DiskError
 from mailraft.node.mailstore.cold import rows
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.node.runtime.pruned_shards import PruningMonitor
 
 log = logging.getLogger(__name__)
 
 # An entry is released one round after it was seen, so that a follower that lags slightly needs no
-# snapshot. Only a recall or a restore releases such recent entries.
+# snapshot. Only a recall, a restore or a split releases such recent entries.
 ROUND_S = 10.0
 # The entries that `backup stream` has not read are kept for this long after its last request.
 HOLD_S = 600.0
@@ -37,22 +40,23 @@ class Reclaimer:
 
     def __init__(self, runtime: Runtime, replicas: Callable[[], Iterable[Replica]]) -> None:
         self._runtime, self._replicas = runtime, replicas
+        self._pruning = PruningMonitor(runtime.store)
         self._releasable: dict[GroupId, int] = {}
         self._holds: dict[GroupId, tuple[int, float]] = {}  # The index, and the end of the hold.
         # The base of the log and the size of the cold bodies, at the last garbage collection.
         self._collected: dict[GroupId, tuple[int, int]] = {}
 
     async def run(self, sleep: Sleep) -> None:
-        collect_at_s = 0.0
+        collect_at_s = now_s() + ROUND_S
         while True:
-            await sleep(ROUND_S)
             try:
                 self.release_logs()
                 if (start_s := now_s()) >= collect_at_s:
                     has_more = await self.collect_garbage()
                     collect_at_s = now_s() + (0 if has_more else PAUSE_FACTOR) * (now_s() - start_s)
             except (CorruptionError, DiskError) as error:
-                log.warning("cannot reclaim the disk space of cold bodies now: %s", error)
+                log.warning("cannot reclaim the disk space of deleted bodies now: %s", error)
+            await sleep(ROUND_S)
 
     def hold_log(self, group: GroupId, index: int) -> None:
         """Record that a backup stream needs the entries after `index`. Log limits still apply."""
@@ -63,13 +67,18 @@ class Reclaimer:
         earlier, self._releasable = self._releasable, {}
         for replica in self._list_running():
             shard = rows.read_shard(replica.view)
-            index = self._releasable[replica.group] = 0 if shard is None else shard.release_index
+            # Consensus itself keeps the log of a parent until its child is safe.
+            index = self._releasable[replica.group] = max(
+                0 if shard is None else shard.release_index,
+                ownership.read_split(replica.view).split_index,
+            )
             index = min(index, earlier.get(replica.group, 0))
             held_index, until_s = self._holds.get(replica.group, (0, 0.0))
             if now_s() < until_s:
                 index = min(index, held_index)
             if index > self._runtime.store.log_range(replica.group)[0]:
                 self._runtime.submit(ReleaseLog(replica.group, index))
+        self._pruning.check(self._list_running())
 
     async def collect_garbage(self) -> bool:
         """Collect garbage if bodies may have left the store, and return whether more may remain."""

@@ -514,6 +514,13 @@ class Store:
         """Return the markers of the deleted generations whose disk space is not reclaimed yet."""
         return [key for key, _ in self._backend.scan(keys.META, *keys.DROPPED_GENERATIONS)]
 
+    def mark_pruned(self, group: GroupId) -> None:
+        """Add a marker for the rows and bodies that a replica has deleted after a split."""
+        batch = self._backend.batch()
+        # It covers all generations, so that it differs from the marker of a later removal.
+        batch.put(keys.META, keys.dropped_generations(group, 0, (1 << 32) - 1), b"")
+        self._write(batch)
+
     def compact_dropped(self, marker: bytes) -> None:
         """Remove the rows of deleted generations from the tables, which makes their bodies garbage.
 

@@ -1,4 +1,4 @@
-"""Returns the disk space of removed and replaced replicas to the file system.
+"""Returns the disk space of removed, replaced and pruned replicas to the file system.
 
 Deleting a replica only writes range tombstones, and its bodies share their blob files with those of
 the other replicas. The hourly garbage collection would leave them there, because a rebalance rarely
@@ -54,5 +54,5 @@ async def reclaim_once(store: Store) -> bool:
     if store.measure_garbage_ratio() > GARBAGE_RATIO_AFTER_REMOVAL:
         return False
     store.forget_dropped(markers)
-    log.info("reclaimed the disk space of removed or replaced replicas")
+    log.info("reclaimed the disk space of removed, replaced or pruned replicas")
     return True

@@ -18,6 +18,7 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.common.timer import Sleep
 from mailraft.node.mailstore.maintenance import derivation
 from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import HandlerCall, NodeBackend
 from mailraft.node.services.mime.derive import PARSER_LEVEL, PARSER_VERSION
@@ -79,6 +80,8 @@ class Reparser:
         start = derivation.read_resume_key(replica.view, PARSER_VERSION)
         if start == derivation.END:
             return False
+        if ownership.has_foreign_rows(ownership.read_split(replica.view)):
+            return False  # A child that is recovered from these rows must not find them skipped.
         step = derivation.find_next_batch(replica.view, PARSER_VERSION, start)
         action = command_pb2.DeriveAgain(
             account_id=step.account_id,

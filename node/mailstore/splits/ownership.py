@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 
-from mailraft.internal.v1.split_pb2 import SplitRecord
+from mailraft.internal.v1.split_pb2 import SPLIT_PHASE_COMMITTED, SPLIT_PHASE_PRUNING, SplitRecord
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
@@ -31,6 +31,11 @@ def read_slots(view: View) -> range:
     """Return the range outside which all slots are foreign. The map may assign only part of it."""
     stored = view.get(keys.SPLIT)
     return ALL_SLOTS if stored is None else _parse_slots(stored)
+
+
+def has_foreign_rows(record: SplitRecord) -> bool:
+    """Return whether a shard has yet to delete the other side of its last split."""
+    return record.phase in {SPLIT_PHASE_COMMITTED, SPLIT_PHASE_PRUNING}
 
 
 def check_owned(view: View, name: str) -> None:

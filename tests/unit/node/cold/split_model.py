@@ -133,6 +133,8 @@ class SplitHistory:
         for view in (*(each.view for each in self.sides), *self.lagging.values()):
             needed = {pack.name for _, pack in rows.scan_packs(view) if pack.live_bodies}
             assert needed <= self.objects.keys(), "a pack was deleted while a replica needs it"
+            slots = ownership.read_slots(view)
+            assert all(names.overlaps(e, slots) for e in needed), "a needed pack is unprotected"
 
     async def _converge(self) -> None:
         self.failure_rate = 0.0
@@ -207,6 +209,8 @@ class SplitHistory:
     def _force(self, side: Side) -> None:
         """Recover a shard from its own state, or its child from the rows that it retains."""
         if child := self.young.get(side):
+            with suppress(ColdStepError):
+                self._upload(side)
             recovered = self.sides[self.sides.index(child)] = side.fork()
             recovered.end_history()
             lost = rows.read_shard(child.view)

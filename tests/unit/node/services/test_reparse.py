@@ -6,7 +6,7 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter
 from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, delivery, start_fake_node
 
-from mailraft.internal.v1 import record_pb2
+from mailraft.internal.v1 import record_pb2, split_pb2
 from mailraft.node.common.interfaces import Delete, Put
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
@@ -60,6 +60,18 @@ class ReparseHarness:
         """Return the total number of messages that were reparsed."""
         [metric] = self.count.collect()
         return int(metric.samples[0].value)
+
+
+async def test_reparsing_waits_for_the_end_of_a_split() -> None:
+    """The scan does not advance while a shard has rows that it cannot read."""
+    async with start_fake_node() as (node, _):
+        node.cluster.feature_level = PARSER_LEVEL
+        record = split_pb2.SplitRecord(phase=split_pb2.SPLIT_PHASE_COMMITTED)
+        for replica in node.replicas():
+            replica.view.apply([Put(keys.SPLIT, record.SerializeToString())])
+        assert not await ReparseHarness(node).leader().run_once()
+        node.shard_of(ALICE).view.apply([Delete(keys.SPLIT)])
+        assert await ReparseHarness(node).leader().run_once()
 
 
 async def test_stored_messages_are_reparsed() -> None:
