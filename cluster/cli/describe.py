@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.node.consensus.forcing import history_number
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
@@ -131,7 +133,23 @@ def format_live_replicas(status: cluster_pb2.ShardStatus) -> str:
     return f"{sum(each.state in states for each in status.replicas)}/{len(status.shard.replicas)}"
 
 
-def shard_to_json(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> dict[str, object]:
+DOMINANT_HEADERS = ("SHARD", "ACCOUNT", "WHY A SPLIT CANNOT HELP")
+
+
+def format_dominant_row(account: admin_pb2.DominantAccount) -> tuple[str, str, str]:
+    reason = (
+        f"it stores {format_size(account.size_bytes)}"
+        if account.size_bytes
+        else f"it receives {account.writes_per_s:.0f} writes per second"
+    )
+    return format_shard_name(account.shard), account.account_id, reason
+
+
+def shard_to_json(
+    cluster: ClusterStatus,
+    status: cluster_pb2.ShardStatus,
+    dominant: Sequence[admin_pb2.DominantAccount] = (),
+) -> dict[str, object]:
     shard = status.shard
     states = {each.replica_id: each for each in status.replicas}
     return {
@@ -141,6 +159,9 @@ def shard_to_json(cluster: ClusterStatus, status: cluster_pb2.ShardStatus) -> di
         "term": shard.leader.term,
         "configuration_version": shard.configuration_version,
         "commit_index": status.commit_index,
+        "size_bytes": status.size_bytes,
+        "writes_per_s": round(status.writes_per_s, 1),
+        "dominant_accounts": sorted({a.account_id for a in dominant if a.shard == shard.id}),
         "replicas": [
             {
                 "replica_id": each.replica_id,
@@ -180,6 +201,8 @@ def describe_job(cluster: ClusterStatus, spec: job_pb2.JobSpec) -> str:
             return f"decommission {cluster.name(spec.decommission.node_id)}"
         case "promote":
             return f"promote {cluster.name(spec.promote.node_id)}"
+        case "split":
+            return f"split {describe_split(spec.split)}"
         case None:
             return "nothing"
         case kind:
@@ -190,6 +213,10 @@ def describe_move(cluster: ClusterStatus, spec: job_pb2.MoveSpec) -> str:
     source = cluster.name(spec.from_node_id) if spec.from_node_id else "(new)"
     target = cluster.name(spec.to_node_id) if spec.to_node_id else "(gone)"
     return f"{format_shard_name(spec.shard)} {source}→{target}"
+
+
+def describe_split(spec: job_pb2.SplitSpec) -> str:
+    return f"s{spec.shard}→s{spec.shard}+s{spec.child_shard} at slot {spec.split_slot}"
 
 
 def compute_elapsed_s(job: job_pb2.Job) -> float:

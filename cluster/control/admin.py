@@ -7,7 +7,7 @@ import contextlib
 import grpc
 from google.protobuf.message import Message
 
-from mailraft.cluster.control import node_jobs
+from mailraft.cluster.control import node_jobs, split_policy
 from mailraft.cluster.control.controller import Controller
 from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.meta import settings, state
@@ -42,6 +42,12 @@ class AdminHandlers:
         self, request: admin_pb2.GetClusterStatusRequest, call: HandlerCall
     ) -> admin_pb2.GetClusterStatusResponse:
         return build_overview(await self._get_observation())
+
+    async def ListDominantAccounts(
+        self, request: admin_pb2.ListDominantAccountsRequest, call: HandlerCall
+    ) -> admin_pb2.ListDominantAccountsResponse:
+        accounts = split_policy.iter_dominant_accounts(await self._get_observation())
+        return admin_pb2.ListDominantAccountsResponse(accounts=accounts)
 
     # ---- nodes
 

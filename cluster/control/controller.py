@@ -19,17 +19,21 @@ from mailraft.cluster.control.observed import (
     UNREACHABLE_AFTER_S,
     AdvanceJobAction,
     ChangeMembersAction,
+    ChangeSplitAction,
     ClusterObservation,
     ControlAction,
     DescribeNodeAction,
     RecordForcedAction,
     RecordShardAction,
+    RecordSplitAction,
     SetNodeStateAction,
     StartJobAction,
     TransferLeaderAction,
 )
 from mailraft.cluster.control.plan import plan
+from mailraft.cluster.control.splits import build_child_record
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.cluster.control.trends import TrendTracker
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, meta_pb2
 from mailraft.node.common.interfaces import Peer, View
 from mailraft.node.common.timer import Sleep, end_sleep
@@ -81,6 +85,7 @@ class Controller:
         self._reports: dict[int, control_pb2.ReportResponse] = {}
         self._last_report_s: dict[int, float] = {}
         self._term = 0
+        self._trends = TrendTracker()
         self._ticks = 0
         # The number of consecutive ticks in which nothing has changed and nothing was to be done.
         self._uneventful_ticks = 0
@@ -162,6 +167,7 @@ class Controller:
             # A new controller must not count the time before it started as node downtime.
             self._term, self._reports = self._meta.term, {}
             self._last_report_s.clear()
+            self._trends = TrendTracker()
         self._observations_started += 1
         all_responded = await self._poll_nodes()
         # Read the meta state after polling the nodes, so that it is at least as new as their
@@ -175,6 +181,7 @@ class Controller:
                 "bootstrapped the meta group from the cluster map of epoch %d", first.map.epoch
             )
             return
+        self._trends.update(observed, self._now_s())
         async with self._observed:
             self.observation, self._observation_number = observed, self._observations_started
             self._observed_s = self._now_s()
@@ -225,7 +232,7 @@ class Controller:
     async def _execute(self, action: ControlAction) -> None:
         try:
             match action:
-                case ChangeMembersAction() | TransferLeaderAction():
+                case ChangeMembersAction() | TransferLeaderAction() | ChangeSplitAction():
                     await self._send_to_leader(action)
                 case _:
                     await self._propose(build_command(action))
@@ -238,7 +245,9 @@ class Controller:
         else:
             log.info("action completed: %s", _describe_action(action))
 
-    async def _send_to_leader(self, action: ChangeMembersAction | TransferLeaderAction) -> None:
+    async def _send_to_leader(
+        self, action: ChangeMembersAction | TransferLeaderAction | ChangeSplitAction
+    ) -> None:
         stub = self.stub(action.node)
         try:
             match action:
@@ -250,6 +259,12 @@ class Controller:
                 case TransferLeaderAction(_, group, to):
                     hand_over = control_pb2.HandOverRequest(group=group, replica_id=to)
                     await stub.HandOver(hand_over, timeout=ACTION_DEADLINE_S)
+                case ChangeSplitAction(_, group, command):
+                    step = control_pb2.ChangeSplitRequest(group=group, command=command)
+                    response = await stub.ChangeSplit(step, timeout=ACTION_DEADLINE_S)
+                    # The child's accounts are unavailable until the map has it.
+                    if record := build_child_record(group, response.split):
+                        await self._execute(record)
         except grpc.aio.AioRpcError as error:
             raise errors.from_rpc_error(error) from None
 
@@ -269,6 +284,7 @@ def _list_positions(observed: ClusterObservation) -> list[tuple[int, int, int, i
 def build_command(
     action: RecordShardAction
     | RecordForcedAction
+    | RecordSplitAction
     | StartJobAction
     | AdvanceJobAction
     | SetNodeStateAction
@@ -279,6 +295,8 @@ def build_command(
             return meta_pb2.MetaCommand(record_forced=meta_pb2.RecordShard(shard=shard))
         case RecordShardAction(shard):
             return meta_pb2.MetaCommand(record_shard=meta_pb2.RecordShard(shard=shard))
+        case RecordSplitAction(shard):
+            return meta_pb2.MetaCommand(record_split=meta_pb2.RecordShard(shard=shard))
         case StartJobAction(spec, parent):
             begin = meta_pb2.BeginJob(spec=spec, parent_job_id=parent)
             return meta_pb2.MetaCommand(begin_job=begin)
@@ -295,7 +313,7 @@ def build_command(
 
 def _describe_action(action: ControlAction) -> str:
     match action:
-        case RecordShardAction(shard) | RecordForcedAction(shard):
+        case RecordShardAction(shard) | RecordForcedAction(shard) | RecordSplitAction(shard):
             return f"record shard {shard.id} at version {shard.configuration_version}"
         case ChangeMembersAction(_, group, version, voters, learners):
             return (
@@ -304,6 +322,10 @@ def _describe_action(action: ControlAction) -> str:
             )
         case TransferLeaderAction(node, group, to):
             return f"transfer the leadership of shard {group} from node {node} to replica {to:#x}"
+        case ChangeSplitAction(_, group, command):
+            return (
+                f"{command.WhichOneof('step')} the split of shard {command.child} off shard {group}"
+            )
         case StartJobAction(spec, _):
             return f"start job {' '.join(str(spec).split())}"
         case AdvanceJobAction(job, _):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 
-from mailraft.cluster.control import node_jobs
+from mailraft.cluster.control import node_jobs, split_policy
 from mailraft.cluster.control.controller import Controller
 from mailraft.cluster.control.meta import state
 from mailraft.cluster.control.metagroup import MetaGroup, compute_fingerprint
@@ -33,11 +33,20 @@ class JobHandlers:
         spec.CopyFrom(request.spec)
         if spec.HasField("move"):
             spec.move.CopyFrom(self.choose_destination(spec.move))
+        obstacle = await self._prepare_split(spec.split, call) if spec.HasField("split") else ""
         command = meta_pb2.MetaCommand(
             begin_job=meta_pb2.BeginJob(spec=spec),
             request_id=request.request_id,
             fingerprint=compute_fingerprint(request),
         )
+        if obstacle:
+            # A rejection by the meta group is more specific, and a retry must return its job.
+            job = (await self._meta.preview(command, deadline_s=call.deadline_s)).job.job
+            stored = state.read_job(await self._meta.read(deadline_s=call.deadline_s), job.id)
+            if stored is None or stored.job.spec != job.spec:
+                raise errors.JobConflictError(
+                    f"shard {spec.split.shard} cannot be split now: {obstacle}"
+                )
         decide = self._meta.preview if request.validate_only else self._meta.propose
         reply = await decide(command, deadline_s=call.deadline_s)
         return job_pb2.StartJobResponse(job=reply.job.job)
@@ -80,6 +89,12 @@ class JobHandlers:
         self, request: job_pb2.CancelJobRequest, call: HandlerCall
     ) -> job_pb2.CancelJobResponse:
         job = await self._read_job(request.job_id, call)
+        if job.spec.HasField("split") and job.state not in state.FINISHED:
+            view = await self._meta.read(deadline_s=call.deadline_s)
+            if state.read_shard(view, job.spec.split.child_shard) is not None:
+                raise errors.JobConflictError(
+                    f"job {job.id} cannot be cancelled, because its split is committed"
+                )
         job.state, job.activity = job_pb2.JOB_STATE_CANCELLING, ""
         command = meta_pb2.MetaCommand(
             advance_job=meta_pb2.AdvanceJob(job_id=job.id, expected_version=job.version, job=job),
@@ -137,6 +152,17 @@ class JobHandlers:
         raise errors.NotEnoughNodesError(
             f"no other node can take the replica of shard {move.shard} on node {move.from_node_id}"
         )
+
+    async def _prepare_split(self, split: job_pb2.SplitSpec, call: HandlerCall) -> str:
+        """Choose the split slot if none is given, and return why the split cannot start, or ""."""
+        self._meta.check_leader()
+        observed = await self._controller.observe(deadline_s=call.deadline_s)
+        if observed is None:
+            raise errors.NoLeaderError("the controller has not polled the nodes yet: try again")
+        if split.shard not in observed.slots:
+            return "it has no slots"
+        split.split_slot = split.split_slot or split_policy.choose_slot(observed, split.shard)
+        return split_policy.explain_obstacle(observed, split.shard)
 
     async def _read_job(self, job_id: str, call: HandlerCall) -> job_pb2.Job:
         view = await self._meta.read(deadline_s=call.deadline_s)

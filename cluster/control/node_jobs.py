@@ -16,16 +16,21 @@ from mailraft.cluster.control.observed import (
     StartJobAction,
 )
 from mailraft.cluster.control.progress import record_finished, record_progress
+from mailraft.cluster.control.splits import list_children_in_grace
+from mailraft.cluster.control.topology import byte_balance
 from mailraft.cluster.control.topology.placement import (
     Placement,
     ReplicaMove,
     compute_moves,
+    compute_repair,
     compute_target,
 )
 from mailraft.cluster.control.topology.witnesses import explain_unsafe_move, select_shard_nodes
-from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
+from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number
+from mailraft.node.engine.backend import DiskUsage
+from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import cluster_pb2, job_pb2
 
 META_REPLICATION = 3
@@ -47,7 +52,7 @@ def plan_next_steps(
             yield from _rebalance(observed, job, capacity)
         case "promote":
             yield from _promote(observed, job, capacity)
-        case _:  # Moves are handled in moves.py.
+        case _:  # See moves.py and splits.py.
             return
 
 
@@ -94,15 +99,19 @@ def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | N
     """Return the action that starts a rebalance for nodes with the setting `auto_rebalance`.
 
     A rebalance starts if it would give such a node its first replicas, or a replica of a shard that
-    has too few. Other imbalances are left alone, because an operator may have intended them.
+    has too few. Other imbalances are left alone, because an operator may have intended them, unless
+    the cluster has the setting `auto_split`.
     """
+    if any(each.job.spec.WhichOneof("spec") not in ("drain", "split") for each in observed.jobs):
+        return None
+    if _is_rebalance_needed_for_growth(observed):
+        return StartJobAction(job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec()))
     willing = {
         number
         for number, report in observed.reports.items()
         if report.auto_rebalance and observed.is_reachable(number)
     }
-    is_moving = any(each.job.spec.WhichOneof("spec") != "drain" for each in observed.jobs)
-    if not willing or is_moving:
+    if not willing:
         return None
     empty = willing - {each.node_id for shard in observed.map.shards for each in shard.replicas}
     hosts = {PlacementNode.from_proto(each).host_key for each in observed.map.nodes}
@@ -117,6 +126,22 @@ def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | N
     ):
         return None
     return StartJobAction(job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec()))
+
+
+def _is_rebalance_needed_for_growth(observed: ClusterObservation) -> bool:
+    """Return whether splits or new mail have unbalanced a cluster that is otherwise at rest."""
+    return (
+        observed.settings.auto_split
+        and observed.trends.is_rebalance_due
+        and not observed.jobs
+        and len(observed.size_reports) == len(observed.slots)
+        and all(
+            each.state == cluster_pb2.NODE_STATE_ACTIVE and observed.is_reachable(each.id)
+            for each in observed.map.nodes
+            if each.state != cluster_pb2.NODE_STATE_REMOVED
+        )
+        and any(move.add and move.remove for move in plan_moves(observed))
+    )
 
 
 def plan_moves(
@@ -153,7 +178,9 @@ def plan_moves(
     ):
         hosts = len({node.host_key for node in candidates if node.can_hold})
         try:
-            desired = compute_target(current, candidates, max(1, min(replication, hosts)))
+            desired = _choose_placement(
+                observed, current, candidates, max(1, min(replication, hosts))
+            )
         except PlacementError:
             continue
         planned.extend(
@@ -162,6 +189,36 @@ def plan_moves(
             if (move.add in accepting if move.add else len(current[move.shard]) > replication)
         )
     return [move for move in planned if _satisfies_witness_rules(observed, move)]
+
+
+def _choose_placement(
+    observed: ClusterObservation, current: Placement, nodes: list[PlacementNode], replication: int
+) -> Placement:
+    """Return the desired placement, which is balanced by bytes once there is enough mail."""
+    sizes = {shard: each.size_bytes for shard, each in observed.size_reports.items()}
+    if META_GROUP in current or not byte_balance.is_applicable(sizes):
+        return compute_target(current, nodes, replication)
+    repaired = compute_repair(current, nodes, replication)
+    # A running move counts as complete. Otherwise a second one would correct the same imbalance.
+    expected = dict(repaired)
+    for move in (each.job.spec.move for each in observed.move_jobs):
+        if move.shard in current:
+            holders = {*current[move.shard]} - {move.from_node_id} | {move.to_node_id}
+            expected[move.shard] = tuple(sorted(holders - {0}))
+    bytes_per_slot = sum(sizes.values()) // sum(len(observed.slots[each]) for each in sizes)
+    changes = byte_balance.balance(
+        expected,
+        Topology(nodes, replication),
+        {s: sizes.get(s, bytes_per_slot * len(observed.slots.get(s, ()))) for s in current},
+        movable={s for s in current if {*current[s]} == {*expected[s]} == {*repaired[s]}},
+        full_nodes={
+            node
+            for node, each in observed.reports.items()
+            if each.disk_full
+            or is_nearly_full(DiskUsage(each.disk_total_bytes, each.disk_free_bytes))
+        },
+    )
+    return {**repaired, **changes}
 
 
 def _plan_promotions(observed: ClusterObservation, full_nodes: set[int]) -> list[ReplicaMove]:
@@ -303,6 +360,9 @@ def _rebalance(
         return
     total = max(job.progress.steps_total, remaining)
     yield from _report_progress(job, total - remaining, total, "moving replicas")
+    # Until a split has ended, a move would copy foreign rows and separate the two leaders.
+    splitting = {*observed.splitting_leaders, *list_children_in_grace(observed)}
+    planned = [each for each in planned if not each.remove or each.shard not in splitting]
     yield from _start_moves(observed, planned, capacity, parent=job.id)
 
 
@@ -354,6 +414,7 @@ def _start_moves(
 ) -> Iterator[StartJobAction]:
     """Start up to `capacity` of the moves, with at most one running per shard."""
     busy = {each.job.spec.move.shard for each in observed.move_jobs}
+    busy.update(observed.uncommitted_splits)
     for move in planned:
         if capacity <= 0:
             return

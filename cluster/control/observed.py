@@ -8,7 +8,7 @@ from functools import cached_property
 
 from mailraft.cluster.control.topology import witnesses
 from mailraft.cluster.control.topology.zones import PlacementNode
-from mailraft.internal.v1 import control_pb2, meta_pb2
+from mailraft.internal.v1 import control_pb2, meta_pb2, split_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
@@ -17,6 +17,20 @@ from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 UNREACHABLE_AFTER_S = 3.0
 # The median flush time above which a disk counts as slow: about 100 times that of a healthy disk.
 FLUSH_SLOW_MS = 250
+
+
+@dataclass(slots=True)
+class ClusterTrends:
+    """The conclusions from earlier observations, which TrendTracker fills in before planning."""
+
+    # The parents whose committed split has been in the map for the whole grace period.
+    past_grace: frozenset[GroupId] = frozenset()
+    # The shards whose write rate, and the nodes whose leaders' write rate, has stayed too high.
+    busy_shards: frozenset[GroupId] = frozenset()
+    busy_nodes: frozenset[int] = frozenset()
+    # The shards whose split was cancelled recently.
+    paused_shards: frozenset[GroupId] = frozenset()
+    is_rebalance_due: bool = False
 
 
 @dataclass(frozen=True)  # No slots, because cached_property needs a __dict__.
@@ -32,6 +46,7 @@ class ClusterObservation:
     jobs: Sequence[meta_pb2.MetaJobRecord]  # Unfinished jobs, oldest first.
     reports: Mapping[int, control_pb2.ReportResponse]
     report_age_s: Mapping[int, float]
+    trends: ClusterTrends = field(default_factory=ClusterTrends)
 
     @cached_property
     def groups(self) -> list[cluster_pb2.Shard]:
@@ -43,11 +58,78 @@ class ClusterObservation:
         """The unfinished jobs that move a replica."""
         return [each for each in self.jobs if each.job.spec.HasField("move")]
 
+    @cached_property
+    def uncommitted_splits(self) -> dict[GroupId, GroupId]:
+        """The child of each shard with a split job, as long as that child is not in the map."""
+        specs = (each.job.spec.split for each in self.jobs if each.job.spec.HasField("split"))
+        return {each.shard: each.child_shard for each in specs if not self.group(each.child_shard)}
+
+    @cached_property
+    def splitting_leaders(self) -> dict[GroupId, control_pb2.ReplicaReport]:
+        """The report of the leader of each shard in the map that is in any phase of a split."""
+        return {
+            group: leader
+            for group, leader in self._leaders.items()
+            if leader.split.phase and group in self._by_number
+        }
+
+    @cached_property
+    def unmapped_leaders(self) -> list[control_pb2.ReplicaReport]:
+        """The reports of the leaders of groups that the map lacks, oldest group first."""
+        return [self._leaders[each] for each in sorted(self._leaders.keys() - self._by_number)]
+
+    @cached_property
+    def slots(self) -> dict[GroupId, range]:
+        """The range from the lowest to the highest slot of each shard that has slots."""
+        ranges: dict[GroupId, range] = {}
+        for part in self.map.slots:
+            first = ranges[part.shard].start if part.shard in ranges else part.first_slot
+            ranges[part.shard] = range(first, part.last_slot + 1)
+        return ranges
+
+    @cached_property
+    def size_reports(self) -> dict[GroupId, control_pb2.ReplicaReport]:
+        """The report with the size of each shard that a replica has counted since its last split.
+
+        The largest size is used, because a new replica may have been counted while it was empty.
+        """
+        split_slots: dict[GroupId, int] = {}
+        for shard in self.map.shards:  # A later child has lower slots.
+            split_slots[shard.origin.parent_shard] = shard.origin.split_slot
+        largest: dict[GroupId, control_pb2.ReplicaReport] = {}
+        for (node, group), each in self._replicas.items():
+            if not (each.size_bytes or each.HasField("sizes")) or group not in self.slots:
+                continue
+            if group in largest and each.size_bytes <= largest[group].size_bytes:
+                continue
+            if self.is_reachable(node) and (
+                group not in split_slots
+                or (each.HasField("split") and each.split.last_slot < split_slots[group])
+            ):
+                largest[group] = each
+        return largest
+
+    @cached_property
+    def write_rates(self) -> dict[GroupId, float]:
+        """The writes per second of each shard that has any, including those of earlier leaders."""
+        rates: dict[GroupId, float] = {}
+        for (node, group), each in self._replicas.items():
+            if each.writes_per_s and self.is_reachable(node):
+                rates[group] = rates.get(group, 0.0) + each.writes_per_s
+        return rates
+
+    def get_size(self, group: GroupId) -> int:
+        """Return the bytes of mail in a shard, or 0 if they have not been counted yet."""
+        return self.size_reports[group].size_bytes if group in self.size_reports else 0
+
     def group(self, number: GroupId) -> cluster_pb2.Shard | None:
         return self._by_number.get(number)
 
     def node(self, number: int) -> cluster_pb2.Node | None:
-        return next((each for each in self.map.nodes if each.id == number), None)
+        return self._nodes.get(number)
+
+    def get_name(self, node: int) -> str:
+        return self._nodes[node].name if node in self._nodes else f"node {node}"
 
     def is_reachable(self, number: int) -> bool:
         """Return whether the node has reported recently."""
@@ -109,6 +191,10 @@ class ClusterObservation:
         }
 
     @cached_property
+    def _nodes(self) -> dict[int, cluster_pb2.Node]:
+        return {each.id: each for each in self.map.nodes}
+
+    @cached_property
     def _by_number(self) -> dict[GroupId, cluster_pb2.Shard]:
         return {each.id: each for each in self.groups}
 
@@ -144,6 +230,22 @@ class RecordForcedAction:
     """
 
     shard: cluster_pb2.Shard
+
+
+@dataclass(frozen=True, slots=True)
+class RecordSplitAction:
+    """The action of adding the child of a committed split to the cluster map."""
+
+    shard: cluster_pb2.Shard
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeSplitAction:
+    """The action of asking a shard's leader to propose a step of a split."""
+
+    node: int
+    group: GroupId
+    command: split_pb2.SplitCommand
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +300,8 @@ class DescribeNodeAction:
 ControlAction = (
     RecordShardAction
     | RecordForcedAction
+    | RecordSplitAction
+    | ChangeSplitAction
     | ChangeMembersAction
     | TransferLeaderAction
     | StartJobAction

@@ -90,7 +90,11 @@ def _build_shard_status(
     observed: ClusterObservation, group: cluster_pb2.Shard, reports: Reports, desired_voters: int
 ) -> cluster_pb2.ShardStatus:
     leader = observed.find_leader(group.id)
-    status = cluster_pb2.ShardStatus(shard=group)
+    status = cluster_pb2.ShardStatus(
+        shard=group,
+        size_bytes=observed.get_size(group.id),
+        writes_per_s=observed.write_rates.get(group.id, 0.0),
+    )
     durable: dict[int, int] = {}
     if leader is not None:
         durable = {each.replica_id: each.match_index for each in leader.progress}
@@ -114,9 +118,6 @@ def _build_shard_status(
             durable_index=durable.get(replica.replica_id, 0),
             heard_age_ms=int(observed.report_age_s.get(replica.node_id, 0.0) * 1000),
         )
-        # Each replica measures its own size, and a new one may not have yet.
-        if report is not None:
-            status.size_bytes = max(status.size_bytes, report.size_bytes)
         if replica.role != cluster_pb2.REPLICA_ROLE_LEARNER:
             voters += 1
             live += state in _LIVE

@@ -2,14 +2,14 @@
 
 A plan records the groups' memberships, advances unfinished jobs, moves leaderships off drained
 nodes, balances leaders, replaces nodes that have been unreachable for too long, gives replicas to
-new nodes that ask for them, and removes learners that no job needs.
+new nodes that ask for them, splits shards, and removes learners that no job needs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from mailraft.cluster.control import moves, node_jobs
+from mailraft.cluster.control import leader_load, moves, node_jobs, split_policy, splits
 from mailraft.cluster.control.observed import (
     ActionPlan,
     ChangeMembersAction,
@@ -50,6 +50,7 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
         result.add(moves.plan_next_step(observed, record))
     for change in _plan_stray_learner_removals(observed):
         result.add(change)
+    result.actions.extend(splits.plan_next_steps(observed))
     capacity = count_free_move_slots(observed)
     for record in observed.jobs:
         for action in node_jobs.plan_next_steps(observed, record, capacity):
@@ -60,10 +61,13 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
         result.add(begin)
     for begin in node_jobs.plan_surplus_witness_removals(observed, capacity):
         result.add(begin)
-    if balance:
-        result.add(node_jobs.plan_automatic_rebalance(observed))
-    for hand_over in _plan_leader_transfers(observed)[:TRANSFERS_PER_PLAN] if balance else ():
-        result.add(hand_over)
+    if balance or observed.trends.is_rebalance_due:
+        result.add(
+            node_jobs.plan_automatic_rebalance(observed)
+            or split_policy.plan_automatic_split(observed)
+        )
+    if balance or splits.has_separated_leaders(observed):
+        result.actions.extend(_plan_leader_transfers(observed)[:TRANSFERS_PER_PLAN])
     return result.actions
 
 
@@ -158,7 +162,13 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
         for group, leader in leading.items()
         if group != META_GROUP
     }
-    desired = _choose_shard_leaders(current, [each for each in eligible if not each.witness])
+    full_nodes = [each for each in eligible if not each.witness]
+    accepting = {each.id for each in full_nodes if each.can_accept}
+    pinned = splits.pin_leaders(observed, current, accepting)
+    # The pinned shards come first, because a plan has room for only a few transfers.
+    desired = pinned | _choose_shard_leaders(current | pinned, full_nodes)
+    if all(nodes[0] == current[shard][0] for shard, nodes in desired.items()):
+        desired |= leader_load.choose_exchange(observed, desired, accepting)
     meta = leading.get(META_GROUP)
     if meta is not None:
         holders = (get_node_number(meta.replica_id), *_list_transfer_candidates(observed, meta))

@@ -523,10 +523,12 @@ class LocalCluster:
         return newest
 
     def _check_shape(self) -> None:
+        # The command that created the cluster must still start it after a split.
+        is_initial = self.options.shards == mapfile.count_initial_shards(self.map)
         requested = (
             ("nodes", self.options.nodes, len(self.nodes) - len(self.witnesses)),
             ("witnesses", self.options.witnesses, len(self.witnesses)),
-            ("shards", self.options.shards, len(self.map.shards)),
+            ("shards", None if is_initial else self.options.shards, len(self.map.shards)),
         )
         for option, number, actual in requested:
             if number is not None and number != actual:

@@ -107,7 +107,7 @@ class AdminClient:
         Repeating the call with the same name and address returns the same node.
         """
         if node.witness:
-            await self._require_witness_support()
+            await self._require_level(feature_levels.WITNESSES)
         request = self._prepare_mutation(admin_pb2.AddNodeRequest(node=node), validate)
         return (await self._call(lambda to: _Admin(to).AddNode, request)).node
 
@@ -130,7 +130,7 @@ class AdminClient:
 
     async def promote(self, node: int, *, validate: bool = False) -> job_pb2.Job:
         """Start making a witness node a full node."""
-        await self._require_witness_support()
+        await self._require_level(feature_levels.WITNESSES)
         spec = job_pb2.JobSpec(promote=job_pb2.PromoteSpec(node_id=node))
         request = self._prepare_mutation(job_pb2.StartJobRequest(spec=spec), validate)
         return (await self._call(lambda to: _Jobs(to).StartJob, request)).job
@@ -147,6 +147,26 @@ class AdminClient:
         spec = job_pb2.MoveSpec(shard=shard, from_node_id=source, to_node_id=to)
         request = self._prepare_mutation(admin_pb2.MoveShardRequest(move=spec), validate)
         return (await self._call(lambda to: _Admin(to).MoveShard, request)).job
+
+    async def split(self, shard: int, slot: int = 0, *, validate: bool = False) -> job_pb2.Job:
+        """Start splitting a shard at a slot. If `slot` is 0, the stored mail is divided evenly."""
+        await self._require_level(feature_levels.SPLITS)
+        spec = job_pb2.JobSpec(split=job_pb2.SplitSpec(shard=shard, split_slot=slot))
+        request = self._prepare_mutation(job_pb2.StartJobRequest(spec=spec), validate)
+        return (await self._call(lambda to: _Jobs(to).StartJob, request)).job
+
+    async def list_dominant_accounts(self) -> Sequence[admin_pb2.DominantAccount]:
+        """List the accounts that a split cannot help.
+
+        The result is empty for an auditor, who may not see names, and with a server before 0.6.0.
+        """
+        request = admin_pb2.ListDominantAccountsRequest()
+        try:
+            return (await self._call(lambda to: _Admin(to).ListDominantAccounts, request)).accounts
+        except errors.MailraftError as error:
+            if error.code in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED):
+                return ()
+            raise
 
     async def transfer(self, shard: int, replica: int = 0, *, validate: bool = False) -> None:
         """Transfer a shard's leadership to a replica, or to the most up-to-date one if `replica` is
@@ -244,10 +264,10 @@ class AdminClient:
         change.request_id, change.validate_only = self._ids.next(), validate
         return request
 
-    async def _require_witness_support(self) -> None:
-        """Check the feature level here, because an older leader would add a full node instead."""
+    async def _require_level(self, level: int) -> None:
+        """Check the feature level here, because an older leader ignores unknown fields."""
         enabled = (await self.status()).feature_level or feature_levels.FIRST
-        feature_levels.require(feature_levels.WITNESSES, enabled)
+        feature_levels.require(level, enabled)
 
     async def _fetch_settings(self) -> admin_pb2.GetSettingsResponse:
         request = admin_pb2.GetSettingsRequest()

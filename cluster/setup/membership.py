@@ -57,10 +57,11 @@ def plan_new_nodes(
 
     Raises SettingsError if the description contradicts the map.
     """
-    if cluster_map.shards and description.shards not in (None, len(cluster_map.shards)):
+    counts = (None, mapfile.count_initial_shards(cluster_map), len(cluster_map.shards))
+    if cluster_map.shards and description.shards not in counts:
         raise SettingsError(
-            f"the cluster has {len(cluster_map.shards)} shards, and their number cannot change",
-            "remove the value with --unset shards",
+            f"the cluster has {len(cluster_map.shards)} shards, and setup cannot change their number",
+            "remove the value with --unset shards; `mailraft shard split` adds a shard",
         )
     planned: list[cluster_pb2.Node] = []
     for name, host in description.hosts.items():

@@ -14,6 +14,7 @@ import grpc
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
 from mailraft.node.admin.cold_storage import ColdState
 from mailraft.node.admin.sizes import ShardSizes
+from mailraft.node.admin.write_rates import WriteRates
 from mailraft.node.common.interfaces import META_GROUP, ClusterView, GroupId
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine import keys
@@ -58,6 +59,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._cold, self._splitter = cold, splitter
         self._used_bytes, self._used_s = 0, float("-inf")
         self._sizes = ShardSizes(self._store.view)
+        self._rates = WriteRates(now_s())
 
     async def Report(  # noqa: N802  # the name of the RPC
         self, request: control_pb2.ReportRequest, context: Context
@@ -68,6 +70,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             self._used_s = now_s()
             self._used_bytes = await asyncio.to_thread(self._store.approximate_bytes)
         self._sizes.count(self._replicas.keys())
+        self._rates.sample(self._replicas, now_s())
         stalled = self._cold.list_problems()
         return control_pb2.ReportResponse(
             node_id=self._view.node,
@@ -162,7 +165,8 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             applied_index=replica.applied_index,
             differing=sorted(self._digests.differing(group)),
             fetching=self._repairs.is_fetching(group),
-            size_bytes=self._sizes.get_size(group),
+            writes_per_s=self._rates.get_rate(group),
+            writes=self._rates.get_distribution(group),
         )
         status, configuration = self._host.status(group), self._host.configuration(group)
         position = self._host.position(group, replica.applied_index)
@@ -174,8 +178,14 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             report.retained_entries = last_index - base_index
         if stored := replica.view.get(keys.SPLIT):
             report.split.MergeFromString(stored)
+            slots = range(report.split.first_slot, report.split.last_slot + 1)
+            if self._sizes.set_slots(group, slots):
+                self._rates.reset(group)
             progress = self._splitter.get_progress(group, report.split.child)
             report.fork_token, report.fork_copied_bytes = progress
+        if not replica.is_witness and (sizes := self._sizes.get_distribution(group)) is not None:
+            report.size_bytes = self._sizes.get_size(group)
+            report.sizes.CopyFrom(sizes)
         report.amnesic = position.rejoining
         report.last_index = status.last_index
         report.configuration.CopyFrom(

@@ -9,13 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.internal.v1.control_pb2 import UsageDistribution
+from mailraft.node.admin.usage_tally import UsageTally
 from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError
+from mailraft.node.mailstore.splits.ownership import ALL_SLOTS
 
 # A step must block the event loop only briefly. At two steps per second, 100,000 accounts take
 # about a quarter of an hour, or four times as long while the cluster is idle.
 ACCOUNTS_PER_STEP = 50
+SPEEDUP_AFTER_SPLIT = 5  # The controller needs both new sizes for its next decision.
 
 
 class ShardSizes:
@@ -26,19 +30,35 @@ class ShardSizes:
 
     def __init__(self, view: Callable[[GroupId], View]) -> None:
         self._view = view
-        self._counted: dict[GroupId, int] = {}
+        self._counted: dict[GroupId, tuple[int, UsageDistribution]] = {}
+        self._slots: dict[GroupId, range] = {}  # Only for shards that were part of a split.
         self._group: GroupId = -1  # The group that is currently being counted.
-        self._start = b""
-        self._bytes = 0
+        self._start = self._end = b""
+        self._tally = UsageTally()
 
     def get_size(self, group: GroupId) -> int:
         """Return a shard's size at its last complete count, or 0 if it has not been counted yet."""
-        return self._counted.get(group, 0)
+        return self._counted[group][0] if group in self._counted else 0
+
+    def get_distribution(self, group: GroupId) -> UsageDistribution | None:
+        """Return how a shard's size is distributed, or None if it has not been counted yet."""
+        return self._counted[group][1] if group in self._counted else None
+
+    def set_slots(self, group: GroupId, slots: range) -> bool:
+        """Count only these slots of a shard from now on, and return whether they have changed."""
+        if self._slots.get(group, ALL_SLOTS) == slots:
+            return False
+        self._slots[group] = slots
+        self._counted.pop(group, None)
+        self._start_group(group)
+        return True
 
     def count(self, groups: Collection[GroupId]) -> None:
         """Count a few more accounts, cycling through the given groups."""
         self._counted = {group: size for group, size in self._counted.items() if group in groups}
-        remaining, finished = ACCOUNTS_PER_STEP, 0
+        self._slots = {group: slots for group, slots in self._slots.items() if group in groups}
+        is_awaited = not self._slots.keys() <= self._counted.keys()
+        remaining, finished = ACCOUNTS_PER_STEP * (SPEEDUP_AFTER_SPLIT if is_awaited else 1), 0
         while remaining and finished < len(groups):
             if self._group not in groups:
                 self._start_next_group(groups)
@@ -46,29 +66,34 @@ class ShardSizes:
                 counted = self._count_one(self._view(self._group))
             except CorruptionError:  # The corruption is reported and repaired elsewhere.
                 counted = False
-            if counted:
-                remaining -= 1
-            else:
+            remaining -= 1
+            if not counted:
                 finished += 1
-                self._counted[self._group] = self._bytes
+                self._counted[self._group] = self._tally.total, self._tally.summarize()
                 self._start_next_group(groups)
 
     def _start_next_group(self, groups: Collection[GroupId]) -> None:
-        """Start counting the next group, wrapping around after the last one."""
-        self._group = min((each for each in groups if each > self._group), default=min(groups))
-        self._start, self._bytes = b"", 0
+        """Start counting a group that has no size yet, or else the next one in a cycle."""
+        due = [each for each in groups if each not in self._counted] or groups
+        self._start_group(min((each for each in due if each > self._group), default=min(due)))
+
+    def _start_group(self, group: GroupId) -> None:
+        slots = self._slots.get(group, ALL_SLOTS)
+        self._group, self._tally = group, UsageTally()
+        self._start, self._end = keys.U16.pack(slots.start), keys.U16.pack(slots.stop)
 
     def _count_one(self, view: View) -> bool:
         """Add the next account's size, or return False if the shard has no more accounts.
 
         An account's record is the first of its rows.
         """
-        key, value = next(view.scan(self._start, keys.SHARD_ROWS), (b"", b""))
+        key, value = next(view.scan(self._start, self._end), (b"", b""))
         if not key:
             return False
         if keys.is_account_record(key):
             account = record_pb2.AccountRecord.FromString(value)
-            self._bytes += account.used_bytes + account.kept_bytes
+            [slot], name = keys.U16.unpack_from(key), keys.parse_account(key).decode()
+            self._tally.add(slot, name, account.used_bytes + account.kept_bytes)
         self._start = keys.prefix_end(
             key[: keys.ACCOUNT_HEADER_BYTES + len(keys.parse_account(key))]
         )

@@ -134,6 +134,8 @@ class Replica:
         self._indexes = ReadIndexes()
         # How many LEASE reads found a valid lease, and how many needed ReadIndex instead.
         self.lease_hits = self.lease_misses = 0
+        # The number of commands proposed since `take_write_sample`, and the latest of them.
+        self._write_sample: tuple[int, object] = (0, None)
 
     # ---- for handlers ----------------------------------------------------------------------------
 
@@ -561,7 +563,13 @@ class Replica:
         payload, bodies = self.machine.encode([pending.proposal for pending in batch])
         self._token += 1
         self._proposed[self._token] = batch
+        self._write_sample = self._write_sample[0] + len(batch), batch[-1].proposal.command
         return Propose(self.group, self._token, EntryKind.COMMAND, payload, bodies)
+
+    def take_write_sample(self) -> tuple[int, object]:
+        """Return how many commands were proposed since the last call, and the latest of them."""
+        sample, self._write_sample = self._write_sample, (0, None)
+        return sample
 
     def traces(self, token: int) -> tuple[str, ...]:
         """Return the traceparents of the traced calls that wait for the proposal `token`."""

@@ -16,7 +16,7 @@ from mailraft.cluster.cli.session import (
     TimeoutOption,
     admin_command,
 )
-from mailraft.cluster.control.topology import placement
+from mailraft.cluster.control.topology import byte_balance, placement
 from mailraft.cluster.control.topology.witnesses import select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.ops.status import ClusterStatus
@@ -186,7 +186,9 @@ def _compute_skew(
     replication = max(1, min(settings.replicas_per_shard, hosts))
     try:
         assignment = {shard: tuple(sorted(each)) for shard, each in nodes_by_shard.items()}
-        return round(placement.compute_skew(assignment, nodes, replication), 3)
+        sizes = {each.shard.id: each.size_bytes for each in cluster.shards}
+        weighed = sizes if byte_balance.is_applicable(sizes) else None
+        return round(placement.compute_skew(assignment, nodes, replication, weighed), 3)
     except PlacementError:
         return 0.0
 

@@ -98,6 +98,15 @@ SETTINGS = (
         parse_duration_ms,
     ),
     ClusterSetting(
+        "auto_split", "whether shards split and move automatically", _format_flag, _parse_flag
+    ),
+    ClusterSetting(
+        "split_bytes", "size at which a shard is split; 0: 32G", _format_size, parse_size
+    ),
+    ClusterSetting(
+        "split_writes_per_s", "write rate at which a shard is split; 0: 500", str, _parse_number
+    ),
+    ClusterSetting(
         "undelete_window_ms",
         "how long expunged mail can be undeleted; 0: 7d",
         _format_duration,

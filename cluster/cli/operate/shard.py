@@ -1,4 +1,4 @@
-"""The `mailraft shard` commands: list, show and move shards, and transfer their leadership."""
+"""The `mailraft shard` commands: list, show, move and split shards, and transfer leadership."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from mailraft.cluster.ops.status import ClusterStatus, ResourceNotFoundError
 from mailraft.v1 import cluster_pb2, job_pb2
 
 app = typer.Typer(
-    help="Shards: list, show, move, transfer-leader.", no_args_is_help=True, rich_markup_mode=None
+    help="Shards: list, show, move, split, transfer-leader.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 
 LEADER_DEADLINE_S = 10.0
@@ -41,7 +43,9 @@ async def list_(
         bool, typer.Option("--wrong", help="Only shards whose state is not ok.")
     ] = False,
 ) -> None:
-    """List the shards with their state, leader and replicas.
+    """List the shards with their state, leader, replicas, size and write rate.
+
+    An account that is too large or too busy to be helped by a split is named below the list.
 
     Example: mailraft shard list --node n3
     """
@@ -53,8 +57,10 @@ async def list_(
         if (not node_id or any(replica.node_id == node_id for replica in each.shard.replicas))
         and (not wrong or describe.format_shard_state(each) != "ok")
     ]
+    listed = {each.shard.id for each in shards}
+    dominant = [a for a in await session.operator.list_dominant_accounts() if a.shard in listed]
     session.print_result(
-        cluster.shard_counts, [describe.shard_to_json(cluster, each) for each in shards]
+        cluster.shard_counts, [describe.shard_to_json(cluster, each, dominant) for each in shards]
     )
     rows: list[tuple[object, ...]] = [
         (
@@ -63,10 +69,15 @@ async def list_(
             _format_leader(cluster, each),
             describe.format_live_replicas(each),
             ",".join(describe.format_replica_node(cluster, r) for r in each.shard.replicas),
+            describe.format_size(each.size_bytes),
+            f"{each.writes_per_s:.1f}",
         )
         for each in shards
     ]
-    session.print_table(("SHARD", "STATE", "LEADER", "LIVE", "REPLICAS"), rows)
+    session.print_table(("SHARD", "STATE", "LEADER", "LIVE", "REPLICAS", "SIZE", "WRITES/S"), rows)
+    session.print_table(
+        describe.DOMINANT_HEADERS, [describe.format_dominant_row(each) for each in dominant]
+    )
 
 
 @app.command()
@@ -154,6 +165,47 @@ async def move(
         session.print_result(
             f"{description} in {elapsed_s:.1f} s", {**document, "took_s": elapsed_s}
         )
+
+
+@app.command()
+@admin_command
+async def split(
+    session: CommandSession,
+    shard: ShardArgument,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait for the job to finish, showing its progress.")
+    ] = False,
+    timeout: TimeoutOption = JOB_DEADLINE_S,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Give half of a shard's mail to a new shard on the same nodes.
+
+    The shard stays available. Each of its nodes needs free space for a copy of it. The job can be
+    cancelled until the copies are complete. Shards cannot be merged again.
+
+    Example: mailraft shard split s17 --wait
+    """
+    size_bytes = (await session.fetch_status()).shard(shard).size_bytes
+    job = await session.operator.split(shard, validate=dry_run)
+    description = describe.describe_split(job.spec.split)
+    document = {
+        "shard": shard,
+        "child": job.spec.split.child_shard,
+        "split_slot": job.spec.split.split_slot,
+        "size_bytes": size_bytes,
+        "job": "" if dry_run else job.id,
+    }
+    if dry_run:
+        line = f"{description}, dividing {describe.format_size(size_bytes)} of mail"
+        session.print_result(line, document, dry=True)
+    elif wait:
+        job = await session.wait_for_job(job, f"split {description}", timeout)
+        elapsed_s = describe.compute_elapsed_s(job)
+        session.print_result(
+            f"{description} in {elapsed_s:.1f} s", {**document, "took_s": elapsed_s}
+        )
+    else:
+        session.print_result(f"{description} started: job {job.id}", document)
 
 
 @app.command("transfer-leader")

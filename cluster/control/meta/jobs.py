@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from mailraft.cluster.control.meta import nodes
+from mailraft.cluster.control.meta import nodes, splits
 from mailraft.cluster.control.meta.state import FINISHED, format_job_id, parse_job_id
 from mailraft.cluster.control.topology.witnesses import explain_unsafe_move
 from mailraft.internal.v1 import meta_pb2
@@ -21,6 +21,7 @@ FINDINGS_MAX = 100
 JOBS_KEPT_MS = 30 * 24 * 3600 * 1000
 _PURGED_PER_COMMAND = 10
 _SUPPORTED = ("move", "drain", "decommission", "rebalance")
+_LEVELS = {"promote": feature_levels.WITNESSES, "split": feature_levels.SPLITS}
 
 
 def begin(
@@ -48,6 +49,9 @@ def begin(
     match kind:
         case "move":
             _begin_move(transaction, head, record, running)
+        case "split":
+            _reject_busy_shard(transaction, request.spec.split.shard, running)
+            splits.allocate_child(transaction, record)
         case "drain":
             _reject_duplicate(request.spec, running)
             nodes.change_state(
@@ -103,10 +107,10 @@ def advance(
 
 
 def _is_supported(transaction: Transaction, kind: str | None) -> bool:
-    if kind != "promote":
+    if kind is None or kind not in _LEVELS:
         return kind in _SUPPORTED
     # An older leader proposes this job without knowing it, and older replicas reject it.
-    return nodes.edit_head(transaction).feature_level >= feature_levels.WITNESSES
+    return nodes.edit_head(transaction).feature_level >= _LEVELS[kind]
 
 
 def _begin_move(
@@ -121,11 +125,7 @@ def _begin_move(
         raise MailstoreError(
             error_pb2.ERROR_REASON_SHARD_NOT_FOUND, f"there is no shard {move.shard}"
         )
-    if any(
-        each.job.spec.HasField("move") and each.job.spec.move.shard == move.shard
-        for each in running
-    ):
-        raise _build_conflict(f"a replica of shard {move.shard} is already being moved")
+    _reject_busy_shard(transaction, move.shard, running)
     holders = {each.node_id: each.replica_id for each in stored.shard.replicas}
     if move.from_node_id and move.from_node_id not in holders:
         raise MailstoreError(
@@ -158,6 +158,19 @@ def _begin_move(
         raise bad_field_error("move: a source node or a destination node is required")
     record.old_replica_id = holders.get(move.from_node_id, 0)
     _check_witness_rules(stored.shard, record)
+
+
+def _reject_busy_shard(
+    transaction: Transaction, shard: int, running: list[meta_pb2.MetaJobRecord]
+) -> None:
+    """Reject a job for a shard that has a move, or a split whose child is not in the map yet."""
+    for each in running:
+        spec = each.job.spec
+        if spec.HasField("move") and spec.move.shard == shard:
+            raise _build_conflict(f"a replica of shard {shard} is already being moved")
+        is_parent = spec.HasField("split") and spec.split.shard == shard
+        if is_parent and transaction.get(keys.cluster_shard(spec.split.child_shard)) is None:
+            raise _build_conflict(f"job {each.job.id} is splitting shard {shard}")
 
 
 def _check_witness_rules(shard: cluster_pb2.Shard, record: meta_pb2.MetaJobRecord) -> None:

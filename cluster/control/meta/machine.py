@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from mailraft.cluster.control.meta import jobs, levels, nodes, settings
+from mailraft.cluster.control.meta import jobs, levels, nodes, settings, splits
 from mailraft.internal.v1 import meta_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     META_GROUP,
@@ -130,6 +130,7 @@ def _bootstrap(
     head.next_job = 1
     head.slots.extend(first.slots)
     head.settings.CopyFrom(settings.DEFAULTS)
+    head.settings.auto_split = first.policy.auto_split
     head.settings_version = 1
     head.feature_level = first.feature_level
     for node in first.nodes:
@@ -200,7 +201,9 @@ def _check_replicas(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
 def _put_shard(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
     assert shard.id != META_GROUP or shard.replicas, "the meta group must have replicas"
     record = transaction.edit_or_create(keys.cluster_shard(shard.id), meta_pb2.MetaShardRecord)
-    record.shard.CopyFrom(shard)
+    # The leader of a shard reports only its members, so the origin is kept.
+    record.shard.ClearField("replicas")
+    record.shard.MergeFrom(shard)
     record.shard.ClearField("leader")
 
 
@@ -211,6 +214,7 @@ _ACTIONS: dict[str, CommandHandler] = {
     "describe_node": nodes.describe,
     "record_shard": _record_shard,
     "record_forced": _record_forced,
+    "record_split": splits.record_child,
     "begin_job": jobs.begin,
     "advance_job": jobs.advance,
     "change_settings": settings.change,

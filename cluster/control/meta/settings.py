@@ -20,6 +20,8 @@ DEFAULTS = admin_pb2.Settings(
 )
 FIELDS = frozenset(each.name for each in admin_pb2.Settings.DESCRIPTOR.fields) - {"etag"}
 _LEVEL_4_FIELDS = frozenset({"default_max_bytes", "default_max_messages", *cold_settings.FIELDS})
+_SPLIT_FIELDS = frozenset({"auto_split", "split_bytes", "split_writes_per_s"})
+SPLIT_BYTES_MIN = 1024**2
 REPLICAS = frozenset({1, 3, 5, 7})
 CONCURRENT_MOVES_MAX = 64
 
@@ -49,6 +51,8 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         # A leader that runs 0.4.0 proposes any field name, and every replica must reject these as
         # it does.
         unknown |= _LEVEL_4_FIELDS.intersection(request.fields)
+    if head.feature_level < feature_levels.SPLITS:
+        unknown |= _SPLIT_FIELDS.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)
@@ -82,6 +86,8 @@ def _check(settings: admin_pb2.Settings) -> None:
             error_pb2.ERROR_REASON_LEVEL_NOT_ALLOWED,
             "ACCEPTED can be the default only if allow_accepted is set",
         )
+    if 0 < settings.split_bytes < SPLIT_BYTES_MIN:
+        raise bad_field_error("settings.split_bytes: must be at least 1 MiB")
     if settings.cold_after_ms and settings.cold_recall:
         raise bad_field_error("settings.cold_after_ms: must be 0 while cold_recall is set")
     pack_bytes = cold_settings.ColdSettings.from_policy(settings).pack_bytes

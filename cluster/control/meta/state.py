@@ -100,6 +100,7 @@ def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy
         allow_accepted=head.settings.allow_accepted,
         default_max_bytes=head.settings.default_max_bytes,
         default_max_messages=head.settings.default_max_messages,
+        auto_split=head.settings.auto_split,
         **{name: getattr(head.settings, name) for name in cold_settings.FIELDS},
     )
     # Below this level a node may run 0.2.0, which changes the setting without a new epoch and

@@ -29,7 +29,7 @@ from mailraft.wire.slots import SLOTS
 
 _FILE_MODE = 0o666  # A map holds no secret, so the umask decides who may read it.
 REPLICATION = 3
-SHARDS_MAX = 4_096
+SHARDS_MAX = 8_192
 NODES_MAX = 4_096
 META_REPLICATION = 3
 FIRST_INCARNATION = 1
@@ -38,15 +38,19 @@ _VOTER = cluster_pb2.REPLICA_ROLE_VOTER
 
 
 def make(
-    nodes: Sequence[cluster_pb2.Node], shards: int, *, cluster_id: str = ""
+    nodes: Sequence[cluster_pb2.Node], shards: int | None, *, cluster_id: str = ""
 ) -> cluster_pb2.ClusterMap:
     """Create the initial map of a cluster, with shards placed by the hash ring and equal slot
     ranges.
 
     With fewer than three hosts, each host holds a replica of every shard. The map enables this
     version's feature level, because all nodes of a new cluster run this version or a newer one.
+    Without a number of shards, the cluster gets one per full node, and splits them as it grows.
     Raises MapFileError.
     """
+    auto_split = shards is None
+    if shards is None:  # Further shards would cost throughput.
+        shards = max(1, sum(not node.witness for node in nodes))
     if not 1 <= shards <= SHARDS_MAX:
         raise MapFileError(f"the number of shards must be from 1 to {SHARDS_MAX}, not {shards}")
     numbers = range(1, shards + 1)
@@ -66,8 +70,15 @@ def make(
         cluster_map.shards.add(id=shard, replicas=placement[shard], configuration_version=1)
     add_meta(cluster_map)
     cluster_map.feature_level = feature_levels.LEVEL
+    if auto_split:
+        cluster_map.policy.auto_split = True
     check(cluster_map)
     return cluster_map
+
+
+def count_initial_shards(cluster_map: cluster_pb2.ClusterMap) -> int:
+    """Return the number of shards with which a cluster was created."""
+    return sum(not each.HasField("origin") for each in cluster_map.shards)
 
 
 def add_meta(cluster_map: cluster_pb2.ClusterMap) -> None:

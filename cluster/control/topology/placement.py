@@ -15,6 +15,7 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from mailraft.cluster.control.topology.byte_balance import compute_weights, sum_weights
 from mailraft.cluster.control.topology.leaders import spread_leaders
 from mailraft.cluster.control.topology.zones import PlacementNode, Topology
 from mailraft.router.core.ring import Ring
@@ -61,6 +62,14 @@ def compute_target(
     return _arrange(current, nodes, replication, TOLERANCE)
 
 
+def compute_repair(
+    current: Placement, nodes: Iterable[PlacementNode], replication: int
+) -> Placement:
+    """Compute a placement like `compute_target`, but move no replica for the sake of balance."""
+    # With this tolerance, no node can have too few or too many replicas.
+    return _arrange(current, nodes, replication, tolerance=1e9)
+
+
 def _arrange(
     current: Placement, nodes: Iterable[PlacementNode], replication: int, tolerance: float
 ) -> Placement:
@@ -100,14 +109,19 @@ def count_replicas(placement: Placement) -> Counter[int]:
     return Counter(node for chosen in placement.values() for node in chosen)
 
 
-def compute_skew(placement: Placement, nodes: Iterable[PlacementNode], replication: int) -> float:
+def compute_skew(
+    placement: Placement,
+    nodes: Iterable[PlacementNode],
+    replication: int,
+    sizes: Mapping[int, int] | None = None,
+) -> float:
     """Return the highest ratio of a node's load to its fair share; 1.0 is perfectly balanced.
 
     Nodes that are leaving are ignored. Shares follow the weights as far as hosts and zones allow
-    (Topology.shares).
+    (Topology.shares). The load is the number of replicas, or their bytes if `sizes` is given.
     """
     shares = Topology(nodes, replication).shares(len(placement))
-    loads = count_replicas(placement)
+    loads = sum_weights(placement, compute_weights(sizes or dict.fromkeys(placement, 1)))
     return max((loads[node] / share for node, share in shares.items() if share), default=1.0)
 
 

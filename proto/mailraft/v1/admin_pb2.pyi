@@ -86,7 +86,7 @@ class GetClusterStatusResponse(_message.Message):
 
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.ShardStatus]:
-        """All shards sorted by ID, starting with the meta group as shard 0. At most 4,097. Digests are
+        """All shards sorted by ID, starting with the meta group as shard 0. At most 8,193. Digests are
         omitted.
         """
 
@@ -111,6 +111,74 @@ class GetClusterStatusResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetClusterStatusResponse: _TypeAlias = GetClusterStatusResponse  # noqa: Y015
+
+@_typing.final
+class ListDominantAccountsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListDominantAccountsRequest: _TypeAlias = ListDominantAccountsRequest  # noqa: Y015
+
+@_typing.final
+class ListDominantAccountsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___DominantAccount]:
+        """Sorted by shard. Each shard has at most one for its size, and one for its write rate."""
+
+    def __init__(
+        self,
+        *,
+        accounts: _abc.Iterable[Global___DominantAccount] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListDominantAccountsResponse: _TypeAlias = ListDominantAccountsResponse  # noqa: Y015
+
+@_typing.final
+class DominantAccount(_message.Message):
+    """An account that causes most of the size or the write rate for which its shard would be split."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    WRITES_PER_S_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    account_id: _builtins.str
+    size_bytes: _builtins.int
+    """Only the value that is too high is set. The rate is estimated from samples."""
+    writes_per_s: _builtins.float
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        account_id: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        writes_per_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "shard", b"shard", "size_bytes", b"size_bytes", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DominantAccount: _TypeAlias = DominantAccount  # noqa: Y015
 
 @_typing.final
 class Alarm(_message.Message):
@@ -644,6 +712,9 @@ class Settings(_message.Message):
     COLD_REPACK_AFTER_MS_FIELD_NUMBER: _builtins.int
     COLD_PACK_BYTES_FIELD_NUMBER: _builtins.int
     COLD_PACK_WAIT_MS_FIELD_NUMBER: _builtins.int
+    AUTO_SPLIT_FIELD_NUMBER: _builtins.int
+    SPLIT_BYTES_FIELD_NUMBER: _builtins.int
+    SPLIT_WRITES_PER_S_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
     default_ack: _common_pb2.AckLevel.ValueType
@@ -682,6 +753,16 @@ class Settings(_message.Message):
     """The target size of a pack, from 4 KiB to 128 MiB. 0 means 32 MiB."""
     cold_pack_wait_ms: _builtins.int
     """How long bodies wait for a full pack before a smaller one is written. 0 means 1 day."""
+    auto_split: _builtins.bool
+    """Whether the controller splits shards, and rebalances their replicas, without an operator. This
+    field and the next two require feature level 5.
+    """
+    split_bytes: _builtins.int
+    """The size above which a shard is split, at least 1 MiB. 0 means 32 GiB. While there are fewer
+    than four shards per node, 1/64 of this size applies.
+    """
+    split_writes_per_s: _builtins.int
+    """The write rate above which a shard is split, if it lasts for ten minutes. 0 means 500."""
     def __init__(
         self,
         *,
@@ -701,10 +782,13 @@ class Settings(_message.Message):
         cold_repack_after_ms: _builtins.int = ...,
         cold_pack_bytes: _builtins.int = ...,
         cold_pack_wait_ms: _builtins.int = ...,
+        auto_split: _builtins.bool = ...,
+        split_bytes: _builtins.int = ...,
+        split_writes_per_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "split_bytes", b"split_bytes", "split_writes_per_s", b"split_writes_per_s", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -39,6 +39,11 @@ class AdminServiceStub:
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusResponse.FromString,
                 _registered_method=True)
+        self.ListDominantAccounts = channel.unary_unary(
+                '/mailraft.v1.AdminService/ListDominantAccounts',
+                request_serializer=mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsResponse.FromString,
+                _registered_method=True)
         self.AddNode = channel.unary_unary(
                 '/mailraft.v1.AdminService/AddNode',
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.AddNodeRequest.SerializeToString,
@@ -102,6 +107,13 @@ class AdminServiceServicer:
     def GetClusterStatus(self, request, context):
         """Returns the status of the cluster, which the leader of the meta group collects from every node
         twice per second.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListDominantAccounts(self, request, context):
+        """Lists the accounts that are too large or too busy to be helped by a split of their shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -201,6 +213,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusResponse.SerializeToString,
             ),
+            'ListDominantAccounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListDominantAccounts,
+                    request_deserializer=mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsResponse.SerializeToString,
+            ),
             'AddNode': grpc.unary_unary_rpc_method_handler(
                     servicer.AddNode,
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.AddNodeRequest.FromString,
@@ -284,6 +301,33 @@ class AdminService:
             '/mailraft.v1.AdminService/GetClusterStatus',
             mailraft_dot_v1_dot_admin__pb2.GetClusterStatusRequest.SerializeToString,
             mailraft_dot_v1_dot_admin__pb2.GetClusterStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListDominantAccounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.AdminService/ListDominantAccounts',
+            mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsRequest.SerializeToString,
+            mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,8 @@ class AdminServiceStub:
     """Returns the status of the cluster, which the leader of the meta group collects from every node
     twice per second.
     """
+    ListDominantAccounts: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListDominantAccountsRequest, _admin_pb2.ListDominantAccountsResponse]
+    """Lists the accounts that are too large or too busy to be helped by a split of their shard."""
     AddNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddNodeRequest, _admin_pb2.AddNodeResponse]
     """Adds a node to the cluster. The next rebalance moves replicas to it. Errors: NODE_EXISTS."""
     DrainNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainNodeRequest, _admin_pb2.DrainNodeResponse]
@@ -88,6 +90,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Returns the status of the cluster, which the leader of the meta group collects from every node
     twice per second.
     """
+    ListDominantAccounts: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListDominantAccountsRequest, _admin_pb2.ListDominantAccountsResponse]  # type: ignore[assignment]
+    """Lists the accounts that are too large or too busy to be helped by a split of their shard."""
     AddNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddNodeRequest, _admin_pb2.AddNodeResponse]  # type: ignore[assignment]
     """Adds a node to the cluster. The next rebalance moves replicas to it. Errors: NODE_EXISTS."""
     DrainNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainNodeRequest, _admin_pb2.DrainNodeResponse]  # type: ignore[assignment]
@@ -137,6 +141,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns the status of the cluster, which the leader of the meta group collects from every node
         twice per second.
         """
+
+    @_abc_1.abstractmethod
+    def ListDominantAccounts(
+        self,
+        request: _admin_pb2.ListDominantAccountsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ListDominantAccountsResponse, _abc.Awaitable[_admin_pb2.ListDominantAccountsResponse]]:
+        """Lists the accounts that are too large or too busy to be helped by a split of their shard."""
 
     @_abc_1.abstractmethod
     def AddNode(

@@ -209,6 +209,7 @@ class LevelPolicy(_message.Message):
     COLD_REPACK_AFTER_MS_FIELD_NUMBER: _builtins.int
     COLD_PACK_BYTES_FIELD_NUMBER: _builtins.int
     COLD_PACK_WAIT_MS_FIELD_NUMBER: _builtins.int
+    AUTO_SPLIT_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM.
     CONSISTENCY_UNSPECIFIED describes how SESSION is met for a caller without a state token.
@@ -228,6 +229,8 @@ class LevelPolicy(_message.Message):
     cold_repack_after_ms: _builtins.int
     cold_pack_bytes: _builtins.int
     cold_pack_wait_ms: _builtins.int
+    auto_split: _builtins.bool
+    """See Settings.auto_split. The first map of a cluster determines the initial value."""
     def __init__(
         self,
         *,
@@ -243,10 +246,11 @@ class LevelPolicy(_message.Message):
         cold_repack_after_ms: _builtins.int = ...,
         cold_pack_bytes: _builtins.int = ...,
         cold_pack_wait_ms: _builtins.int = ...,
+        auto_split: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -786,6 +790,7 @@ class ShardStatus(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     AVAILABLE_FIELD_NUMBER: _builtins.int
     UNDER_REPLICATED_FIELD_NUMBER: _builtins.int
+    WRITES_PER_S_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     accounts: _builtins.int
     """Not implemented. The value is always 0 and has no meaning."""
@@ -798,6 +803,8 @@ class ShardStatus(_message.Message):
     """True if enough voters are reachable to accept writes."""
     under_replicated: _builtins.bool
     """True if fewer voters are alive than configured. Set only by GetClusterStatus."""
+    writes_per_s: _builtins.float
+    """The estimated writes per second, averaged over about a minute. Set only by GetClusterStatus."""
     @_builtins.property
     def shard(self) -> Global___Shard: ...
     @_builtins.property
@@ -814,10 +821,11 @@ class ShardStatus(_message.Message):
         size_bytes: _builtins.int = ...,
         available: _builtins.bool = ...,
         under_replicated: _builtins.bool = ...,
+        writes_per_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "available", b"available", "commit_index", b"commit_index", "replicas", b"replicas", "shard", b"shard", "size_bytes", b"size_bytes", "under_replicated", b"under_replicated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "available", b"available", "commit_index", b"commit_index", "replicas", b"replicas", "shard", b"shard", "size_bytes", b"size_bytes", "under_replicated", b"under_replicated", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

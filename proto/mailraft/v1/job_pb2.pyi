@@ -231,6 +231,7 @@ class JobSpec(_message.Message):
     VERIFY_FIELD_NUMBER: _builtins.int
     REBALANCE_FIELD_NUMBER: _builtins.int
     PROMOTE_FIELD_NUMBER: _builtins.int
+    SPLIT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def move(self) -> Global___MoveSpec: ...
     @_builtins.property
@@ -247,6 +248,8 @@ class JobSpec(_message.Message):
     def rebalance(self) -> Global___RebalanceSpec: ...
     @_builtins.property
     def promote(self) -> Global___PromoteSpec: ...
+    @_builtins.property
+    def split(self) -> Global___SplitSpec: ...
     def __init__(
         self,
         *,
@@ -258,12 +261,13 @@ class JobSpec(_message.Message):
         verify: Global___VerifySpec | None = ...,
         rebalance: Global___RebalanceSpec | None = ...,
         promote: Global___PromoteSpec | None = ...,
+        split: Global___SplitSpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "promote", b"promote", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "verify", b"verify"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "promote", b"promote", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "split", b"split", "verify", b"verify"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "promote", b"promote", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "verify", b"verify"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "decommission", b"decommission", "drain", b"drain", "move", b"move", "promote", b"promote", "rebalance", b"rebalance", "restore", b"restore", "spec", b"spec", "split", b"split", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_spec: _TypeAlias = _typing.Literal["move", "drain", "decommission", "backup", "restore", "verify", "rebalance", "promote"]  # noqa: Y015
+    _WhichOneofReturnType_spec: _TypeAlias = _typing.Literal["move", "drain", "decommission", "backup", "restore", "verify", "rebalance", "promote", "split"]  # noqa: Y015
     _WhichOneofArgType_spec: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_spec) -> _WhichOneofReturnType_spec | None: ...
 
@@ -300,6 +304,37 @@ class MoveSpec(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MoveSpec: _TypeAlias = MoveSpec  # noqa: Y015
+
+@_typing.final
+class SplitSpec(_message.Message):
+    """Gives the upper slots of a shard to a new shard on the same nodes, while both stay available. The
+    job can be cancelled until the split is committed. Requires feature level 5.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    SPLIT_SLOT_FIELD_NUMBER: _builtins.int
+    CHILD_SHARD_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    split_slot: _builtins.int
+    """The lowest slot of the new shard. 0 selects the slot that divides the stored mail evenly."""
+    child_shard: _builtins.int
+    """Output only: the ID of the new shard. The ID of a cancelled split is not used again."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        split_slot: _builtins.int = ...,
+        child_shard: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["child_shard", b"child_shard", "shard", b"shard", "split_slot", b"split_slot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SplitSpec: _TypeAlias = SplitSpec  # noqa: Y015
 
 @_typing.final
 class DrainSpec(_message.Message):

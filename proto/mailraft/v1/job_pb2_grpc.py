@@ -89,7 +89,7 @@ class JobServiceServicer:
 
     def CancelJob(self, request, context):
         """Requests that a job stop at the next safe point. Errors: JOB_NOT_FOUND, JOB_FINISHED,
-        METHOD_NOT_ALLOWED, NO_LEADER.
+        METHOD_NOT_ALLOWED, NO_LEADER; JOB_CONFLICT for a split that is committed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,7 +44,7 @@ class JobServiceStub:
     """Lists jobs, newest first. Errors: BAD_PAGE_TOKEN."""
     CancelJob: _grpc.UnaryUnaryMultiCallable[_job_pb2.CancelJobRequest, _job_pb2.CancelJobResponse]
     """Requests that a job stop at the next safe point. Errors: JOB_NOT_FOUND, JOB_FINISHED,
-    METHOD_NOT_ALLOWED, NO_LEADER.
+    METHOD_NOT_ALLOWED, NO_LEADER; JOB_CONFLICT for a split that is committed.
     """
     WatchJob: _grpc.UnaryStreamMultiCallable[_job_pb2.WatchJobRequest, _job_pb2.WatchJobResponse]
     """Streams the job immediately and after each change, and ends with OK when the job has finished.
@@ -65,7 +65,7 @@ class JobServiceAsyncStub(JobServiceStub):
     """Lists jobs, newest first. Errors: BAD_PAGE_TOKEN."""
     CancelJob: _aio.UnaryUnaryMultiCallable[_job_pb2.CancelJobRequest, _job_pb2.CancelJobResponse]  # type: ignore[assignment]
     """Requests that a job stop at the next safe point. Errors: JOB_NOT_FOUND, JOB_FINISHED,
-    METHOD_NOT_ALLOWED, NO_LEADER.
+    METHOD_NOT_ALLOWED, NO_LEADER; JOB_CONFLICT for a split that is committed.
     """
     WatchJob: _aio.UnaryStreamMultiCallable[_job_pb2.WatchJobRequest, _job_pb2.WatchJobResponse]  # type: ignore[assignment]
     """Streams the job immediately and after each change, and ends with OK when the job has finished.
@@ -107,7 +107,7 @@ class JobServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_job_pb2.CancelJobResponse, _abc.Awaitable[_job_pb2.CancelJobResponse]]:
         """Requests that a job stop at the next safe point. Errors: JOB_NOT_FOUND, JOB_FINISHED,
-        METHOD_NOT_ALLOWED, NO_LEADER.
+        METHOD_NOT_ALLOWED, NO_LEADER; JOB_CONFLICT for a split that is committed.
         """
 
     @_abc_1.abstractmethod

@@ -171,6 +171,9 @@ class ReplicaReport(_message.Message):
     SPLIT_FIELD_NUMBER: _builtins.int
     FORK_TOKEN_FIELD_NUMBER: _builtins.int
     FORK_COPIED_BYTES_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    WRITES_PER_S_FIELD_NUMBER: _builtins.int
+    WRITES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica_id: _builtins.int
     stopped: _builtins.bool
@@ -198,6 +201,8 @@ class ReplicaReport(_message.Message):
     fork_token: _builtins.int
     """The token of the fork for `split.child` once it is complete and durable, and otherwise 0."""
     fork_copied_bytes: _builtins.int
+    writes_per_s: _builtins.float
+    """The recent writes per second that this replica has proposed, and how they are distributed."""
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The configuration that is in effect on this replica, whether or not it is committed."""
@@ -214,6 +219,12 @@ class ReplicaReport(_message.Message):
     def split(self) -> _split_pb2.SplitRecord:
         """The applied state of splits. Absent for a witness, and if the shard was never part of a split."""
 
+    @_builtins.property
+    def sizes(self) -> Global___UsageDistribution:
+        """How `size_bytes` is distributed. Absent until the slots that the shard now owns are counted."""
+
+    @_builtins.property
+    def writes(self) -> Global___UsageDistribution: ...
     def __init__(
         self,
         *,
@@ -236,14 +247,46 @@ class ReplicaReport(_message.Message):
         split: _split_pb2.SplitRecord | None = ...,
         fork_token: _builtins.int = ...,
         fork_copied_bytes: _builtins.int = ...,
+        sizes: Global___UsageDistribution | None = ...,
+        writes_per_s: _builtins.float = ...,
+        writes: Global___UsageDistribution | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "split", b"split"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "sizes", b"sizes", "split", b"split", "writes", b"writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "differing", b"differing", "fetching", b"fetching", "fork_copied_bytes", b"fork_copied_bytes", "fork_token", b"fork_token", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "retained_entries", b"retained_entries", "size_bytes", b"size_bytes", "split", b"split", "stopped", b"stopped", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "differing", b"differing", "fetching", b"fetching", "fork_copied_bytes", b"fork_copied_bytes", "fork_token", b"fork_token", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "retained_entries", b"retained_entries", "size_bytes", b"size_bytes", "sizes", b"sizes", "split", b"split", "stopped", b"stopped", "term", b"term", "writes", b"writes", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplicaReport: _TypeAlias = ReplicaReport  # noqa: Y015
+
+@_typing.final
+class UsageDistribution(_message.Message):
+    """How the bytes or the writes of a shard are distributed over its accounts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEDIAN_SLOT_FIELD_NUMBER: _builtins.int
+    TOP_ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    TOP_RATIO_FIELD_NUMBER: _builtins.int
+    median_slot: _builtins.int
+    """The split slot that divides them most evenly, or 0 if fewer than two slots have any."""
+    top_account_id: _builtins.str
+    """The account that has more than half of them, if there is one, and its fraction."""
+    top_ratio: _builtins.float
+    def __init__(
+        self,
+        *,
+        median_slot: _builtins.int = ...,
+        top_account_id: _builtins.str = ...,
+        top_ratio: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["median_slot", b"median_slot", "top_account_id", b"top_account_id", "top_ratio", b"top_ratio"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageDistribution: _TypeAlias = UsageDistribution  # noqa: Y015
 
 @_typing.final
 class ReplicaProgress(_message.Message):

@@ -73,6 +73,7 @@ class MetaCommand(_message.Message):
     DESCRIBE_NODE_FIELD_NUMBER: _builtins.int
     ENABLE_LEVEL_FIELD_NUMBER: _builtins.int
     RECORD_FORCED_FIELD_NUMBER: _builtins.int
+    RECORD_SPLIT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """The proposer's wall-clock time in milliseconds since the Unix epoch. The command is applied at
     the later of this time and the meta group's clock.
@@ -105,6 +106,8 @@ class MetaCommand(_message.Message):
     def enable_level(self) -> Global___EnableLevel: ...
     @_builtins.property
     def record_forced(self) -> Global___RecordShard: ...
+    @_builtins.property
+    def record_split(self) -> Global___RecordShard: ...
     def __init__(
         self,
         *,
@@ -122,12 +125,13 @@ class MetaCommand(_message.Message):
         describe_node: Global___DescribeNode | None = ...,
         enable_level: Global___EnableLevel | None = ...,
         record_forced: Global___RecordShard | None = ...,
+        record_split: Global___RecordShard | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "set_node_state", b"set_node_state"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "set_node_state", b"set_node_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "request_id", b"request_id", "set_node_state", b"set_node_state", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "request_id", b"request_id", "set_node_state", b"set_node_state", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -263,6 +267,8 @@ class RecordShard(_message.Message):
     its majority (RecoveryService). The decisions of the lost replicas are unknown, so IDs that they
     may have assigned are skipped, and the epoch jumps past any cluster map that they may have
     published.
+
+    As `record_split`, it adds the child of a committed split, and gives it the slots of its origin.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -443,6 +449,7 @@ class MetaHeadRecord(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     SETTINGS_VERSION_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    LAST_CHILD_SHARD_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     cluster_id: _builtins.str
     epoch: _builtins.int
@@ -454,6 +461,8 @@ class MetaHeadRecord(_message.Message):
     """Increases with every change of the settings."""
     feature_level: _builtins.int
     """The enabled feature level, which never decreases. 0 means 1."""
+    last_child_shard: _builtins.int
+    """The highest shard ID that was assigned to a split, even if that was cancelled."""
     @_builtins.property
     def slots(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.SlotRange]: ...
     @_builtins.property
@@ -471,10 +480,11 @@ class MetaHeadRecord(_message.Message):
         settings: _admin_pb2.Settings | None = ...,
         settings_version: _builtins.int = ...,
         feature_level: _builtins.int = ...,
+        last_child_shard: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "format", b"format", "next_incarnation", b"next_incarnation", "next_job", b"next_job", "next_node_id", b"next_node_id", "settings", b"settings", "settings_version", b"settings_version", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "format", b"format", "last_child_shard", b"last_child_shard", "next_incarnation", b"next_incarnation", "next_job", b"next_job", "next_node_id", b"next_node_id", "settings", b"settings", "settings_version", b"settings_version", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -536,14 +546,21 @@ class MetaJobRecord(_message.Message):
     JOB_FIELD_NUMBER: _builtins.int
     NEW_REPLICA_ID_FIELD_NUMBER: _builtins.int
     OLD_REPLICA_ID_FIELD_NUMBER: _builtins.int
+    CHILD_VOTERS_FIELD_NUMBER: _builtins.int
+    PARENT_VERSION_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     new_replica_id: _builtins.int
     """For a move: the replica to add and the replica to remove. The IDs are assigned once, so that
     another controller that repeats a step does not create a second replica.
     """
     old_replica_id: _builtins.int
+    parent_version: _builtins.int
     @_builtins.property
     def job(self) -> _job_pb2.Job: ...
+    @_builtins.property
+    def child_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a split: the voters of the child, and the parent's configuration that they correspond to."""
+
     def __init__(
         self,
         *,
@@ -551,10 +568,12 @@ class MetaJobRecord(_message.Message):
         job: _job_pb2.Job | None = ...,
         new_replica_id: _builtins.int = ...,
         old_replica_id: _builtins.int = ...,
+        child_voters: _abc.Iterable[_builtins.int] | None = ...,
+        parent_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["job", b"job"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "job", b"job", "new_replica_id", b"new_replica_id", "old_replica_id", b"old_replica_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["child_voters", b"child_voters", "format", b"format", "job", b"job", "new_replica_id", b"new_replica_id", "old_replica_id", b"old_replica_id", "parent_version", b"parent_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

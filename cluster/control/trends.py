@@ -1,0 +1,72 @@
+"""Remembers for how long conditions have held, so that planning can remain a pure function.
+
+A new controller starts all periods again. It uses its monotonic clock, so that clock skew cannot
+shorten the grace period of a split.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from typing import Generic, TypeVar
+
+from mailraft.cluster.control import leader_load, split_policy
+from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.internal.v1.split_pb2 import SPLIT_PHASE_COMMITTED
+from mailraft.node.common.interfaces import GroupId
+from mailraft.v1 import job_pb2
+
+GRACE_S = 60.0  # Calls that began before a split have ended after this time.
+SUSTAINED_S = 600.0  # A shorter burst of writes changes nothing.
+REBALANCE_CHECK_S = 30.0
+PAUSE_AFTER_CANCEL_S = 3_600.0
+
+Key = TypeVar("Key", bound=Hashable)
+
+
+class _ConditionTimer(Generic[Key]):
+    def __init__(self, period_s: float) -> None:
+        self._period_s = period_s
+        self._since_s: dict[Key, float] = {}
+
+    def update(self, keys: Iterable[Key], now_s: float) -> frozenset[Key]:
+        """Return those keys that were passed in every call for the whole period."""
+        self._since_s = {each: self._since_s.get(each, now_s) for each in keys}
+        return frozenset(
+            k for k, since_s in self._since_s.items() if now_s - since_s >= self._period_s
+        )
+
+
+class TrendTracker:
+    """The memory of one controller during one term."""
+
+    def __init__(self) -> None:
+        self._commits = _ConditionTimer[tuple[GroupId, int]](GRACE_S)
+        self._busy_shards = _ConditionTimer[GroupId](SUSTAINED_S)
+        self._busy_nodes = _ConditionTimer[int](SUSTAINED_S)
+        self._paused_until_s: dict[GroupId, float] = {}
+        self._next_rebalance_s = 0.0
+
+    def update(self, observed: ClusterObservation, now_s: float) -> None:
+        """Take note of a new observation, and fill in its `trends`."""
+        trends, rate_limit = observed.trends, split_policy.get_rate_limit(observed)
+        commits = (
+            (parent, leader.split.split_index)
+            for parent, leader in observed.splitting_leaders.items()
+            if leader.split.phase == SPLIT_PHASE_COMMITTED and observed.group(leader.split.child)
+        )
+        trends.past_grace = frozenset(each for each, _ in self._commits.update(commits, now_s))
+        busy = (shard for shard, rate in observed.write_rates.items() if rate > rate_limit)
+        trends.busy_shards = self._busy_shards.update(busy, now_s)
+        trends.busy_nodes = self._busy_nodes.update(leader_load.list_busy_nodes(observed), now_s)
+        for job in (each.job for each in observed.jobs):
+            if job.state == job_pb2.JOB_STATE_CANCELLING and job.spec.HasField("split"):
+                self._paused_until_s[job.spec.split.shard] = now_s + PAUSE_AFTER_CANCEL_S
+            elif job.state == job_pb2.JOB_STATE_CANCELLING and job.spec.HasField("rebalance"):
+                self._next_rebalance_s = now_s + PAUSE_AFTER_CANCEL_S
+        self._paused_until_s = {
+            s: end_s for s, end_s in self._paused_until_s.items() if end_s > now_s
+        }
+        trends.paused_shards = frozenset(self._paused_until_s)
+        trends.is_rebalance_due = observed.settings.auto_split and now_s >= self._next_rebalance_s
+        if trends.is_rebalance_due:
+            self._next_rebalance_s = now_s + REBALANCE_CHECK_S
