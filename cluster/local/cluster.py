@@ -48,7 +48,6 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 DEFAULT_NODES = 3
-DEFAULT_SHARDS = 8
 NODES_MAX = 32
 READY_DEADLINE_S = 60.0
 # The interval between readiness checks.
@@ -78,7 +77,7 @@ class LocalOptions:
 
     Attributes:
         nodes: The number of full nodes. None uses the existing cluster's number, or the default.
-        shards: The number of shards. None uses the existing cluster's number, or the default.
+        shards: The initial number of shards. None gives one per node, which split automatically.
         port: The router's port; the nodes use the following ones. 0 picks free ports. A port that
             is in use is replaced by a free one.
         port_needed: Fail if the router's port is in use, instead of replacing it.
@@ -487,7 +486,7 @@ class LocalCluster:
                     _build_node(number, port, witness=number > full_count)
                     for number, port in enumerate(fixed_ports, 1)
                 ],
-                options.shards or DEFAULT_SHARDS,
+                options.shards or None,
             )
             for number in self.nodes:
                 self._create_node_directory(number)

@@ -11,10 +11,6 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.setup.description import Description, HostDescription
 from mailraft.v1 import cluster_pb2
 
-# More shards cost throughput, but the number is fixed and limits how many nodes can be used.
-SHARDS_MIN = 16
-SHARDS_PER_NODE = 2
-
 
 def list_members(cluster_map: cluster_pb2.ClusterMap) -> list[cluster_pb2.Node]:
     return [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
@@ -60,7 +56,7 @@ def plan_new_nodes(
     counts = (None, mapfile.count_initial_shards(cluster_map), len(cluster_map.shards))
     if cluster_map.shards and description.shards not in counts:
         raise SettingsError(
-            f"the cluster has {len(cluster_map.shards)} shards, and setup cannot change their number",
+            f"the cluster has {len(cluster_map.shards)} shards, which setup cannot change",
             "remove the value with --unset shards; `mailraft shard split` adds a shard",
         )
     planned: list[cluster_pb2.Node] = []
@@ -147,7 +143,7 @@ def choose_peer_ports(nodes: Sequence[cluster_pb2.Node]) -> dict[int, int]:
 
 def make_initial_map(description: Description) -> cluster_pb2.ClusterMap:
     nodes = plan_new_nodes(description, cluster_pb2.ClusterMap())
-    return mapfile.make(nodes, description.shards or max(SHARDS_MIN, SHARDS_PER_NODE * len(nodes)))
+    return mapfile.make(nodes, description.shards)
 
 
 def check_removals(

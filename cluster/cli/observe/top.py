@@ -125,13 +125,14 @@ async def _take_snapshot(
     async with AdminClient(connection.target, connection.credentials, deadline_s=2.0) as operator:
         try:
             jobs = await operator.jobs(open_only=True)
+            dominant = await operator.list_dominant_accounts()
         except errors.MailraftError:
-            jobs = []  # The meta group has no leader, which the alarms already report.
+            jobs, dominant = [], ()  # The meta group has no leader, which the alarms report.
     load = {
         name: ScrapeInterval(before.get(address, Scrape()), after[address])
         for name, address in metrics.items()
     }
-    return TopSnapshot(cluster, tuple(jobs), load), after
+    return TopSnapshot(cluster, tuple(jobs), load, dominant), after
 
 
 def _resolve_metrics_addresses(

@@ -32,6 +32,7 @@ class TopSnapshot:
     cluster: ClusterStatus
     jobs: Sequence[job_pb2.Job]
     load: Mapping[str, ScrapeInterval]
+    dominant_accounts: Sequence[admin_pb2.DominantAccount] = ()
 
 
 def to_json(snapshot: TopSnapshot) -> dict[str, object]:
@@ -48,7 +49,10 @@ def to_json(snapshot: TopSnapshot) -> dict[str, object]:
             for each in cluster.nodes
         ],
         "router": _summarize_load(snapshot.load.get("router")),
-        "shards": [describe.shard_to_json(cluster, each) for each in cluster.reply.shards],
+        "shards": [
+            describe.shard_to_json(cluster, each, snapshot.dominant_accounts)
+            for each in cluster.reply.shards
+        ],
         "jobs": [describe.job_to_json(cluster, each) for each in snapshot.jobs],
         "alarms": [describe.alarm_to_json(each) for each in cluster.reply.alarms],
     }
@@ -63,6 +67,8 @@ def render(snapshot: TopSnapshot) -> RenderableType:
     )
     router = Text(_format_router_line(snapshot.load.get("router")))
     parts: list[RenderableType] = [head, router, _render_nodes(snapshot), _render_shards(snapshot)]
+    if snapshot.dominant_accounts:
+        parts.append(_render_dominant_accounts(snapshot.dominant_accounts))
     if snapshot.jobs:
         parts.append(_render_jobs(cluster, snapshot.jobs))
     if cluster.reply.alarms:
@@ -120,7 +126,7 @@ def _render_nodes(snapshot: TopSnapshot) -> RenderableType:
 def _render_shards(snapshot: TopSnapshot) -> RenderableType:
     cluster = snapshot.cluster
     shards = sorted(cluster.reply.shards, key=lambda each: (_is_healthy(each), each.shard.id))
-    headers = ("SHARD", "STATE", "LEADER", "TERM", "COMMITTED", "ENTRIES/S", "LOG")
+    headers = ("SHARD", "STATE", "LEADER", "TERM", "SIZE", "WRITES/S", "ENTRIES/S", "LOG")
     table = _build_table((*headers, "LIVE", "BEHIND"), right_from=3)
     for each in shards[:SHARD_ROWS_MAX]:
         leader = each.shard.leader.node_id
@@ -131,7 +137,8 @@ def _render_shards(snapshot: TopSnapshot) -> RenderableType:
             Text(state, "green" if state == "ok" else "red"),
             cluster.name(leader) if leader else Text("none", "red"),
             str(each.shard.leader.term),
-            str(each.commit_index),
+            describe.format_size(each.size_bytes),
+            f"{each.writes_per_s:.1f}",
             *_format_log_growth(snapshot, each),
             describe.format_live_replicas(each),
             str(max((entries or 0 for entries in behind.values()), default=0)),
@@ -151,6 +158,13 @@ def _format_log_growth(snapshot: TopSnapshot, status: cluster_pb2.ShardStatus) -
     return f"{load.rate('mailraft_shard_last_index', shard=shard):.1f}", describe.format_size(
         int(size)
     )
+
+
+def _render_dominant_accounts(accounts: Sequence[admin_pb2.DominantAccount]) -> RenderableType:
+    table = _build_table(describe.DOMINANT_HEADERS)
+    for each in accounts[:SHARD_ROWS_MAX]:
+        table.add_row(*(Text(sanitize(cell)) for cell in describe.format_dominant_row(each)))
+    return Panel(table, title="dominant accounts", title_align="left")
 
 
 def _render_jobs(cluster: ClusterStatus, jobs: Sequence[job_pb2.Job]) -> RenderableType:

@@ -98,7 +98,8 @@ async def show(session: CommandSession, shard: ShardArgument) -> None:
         f"term={shard_status.shard.leader.term} applied={shard_status.commit_index} "
         f"live={describe.format_live_replicas(shard_status)}"
     )
-    session.print_result(line, describe.shard_to_json(cluster, shard_status))
+    dominant = await session.operator.list_dominant_accounts()
+    session.print_result(line, describe.shard_to_json(cluster, shard_status, dominant))
     rows: list[tuple[object, ...]] = []
     for replica, status in zip(shard_status.shard.replicas, shard_status.replicas, strict=True):
         role = describe.format_role(replica) + (", witness" if replica.witness else "")

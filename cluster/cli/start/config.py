@@ -107,8 +107,13 @@ def make_map(
         ),
     ] = None,
     shards: Annotated[
-        int, typer.Option(min=1, max=4096, help="Number of shards; cannot be changed later.")
-    ] = 64,
+        int | None,
+        typer.Option(
+            min=1,
+            max=8192,
+            help="Initial number of shards. Default: one per node, with automatic splits.",
+        ),
+    ] = None,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -139,7 +144,11 @@ def make_map(
                 mapfile.save(file, cluster_map)
         except OSError as error:
             raise SettingsError(f"cannot write {file}: {error.strerror}") from error
-    document = {"cluster_id": cluster_map.cluster_id, "nodes": len(node), "shards": shards}
+    document = {
+        "cluster_id": cluster_map.cluster_id,
+        "nodes": len(node),
+        "shards": len(cluster_map.shards),
+    }
     if witness:
         document["witnesses"] = len(witness)
     line = " ".join(f"{name}={value}" for name, value in document.items())

@@ -81,7 +81,11 @@ def setup(
     ] = None,
     shards: Annotated[
         int | None,
-        _option("--shards", "N", "Number of shards; cannot be changed later. Default: 16 or more."),
+        _option(
+            "--shards",
+            "N",
+            "Initial number of shards. Default: one per node, with automatic splits.",
+        ),
     ] = None,
     backup: Annotated[
         str | None,

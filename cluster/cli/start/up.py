@@ -42,7 +42,10 @@ def up(
         typer.Option(min=0, help="Number of witness nodes in a new cluster.  [default: 0]"),
     ] = None,
     shards: Annotated[
-        int | None, typer.Option(min=1, help="Number of shards in a new cluster.  [default: 8]")
+        int | None,
+        typer.Option(
+            min=1, help="Initial number of shards. Default: one per node, with automatic splits."
+        ),
     ] = None,
     folder: Annotated[
         Path, typer.Option("--dir", help="Directory for data, certificates and logs.")
@@ -98,7 +101,7 @@ def up(
     servers (LMTP). A gateway port that is taken is replaced by a free one. The data is kept in
     --dir between runs.
 
-    Example: mailraft up --nodes 3 --shards 8 --port 7400
+    Example: mailraft up --nodes 3 --port 7400
     """
     from mailraft.cluster.local.cluster import LocalOptions
 

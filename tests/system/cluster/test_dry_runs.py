@@ -60,6 +60,7 @@ ARGUMENTS = {
     "node remove": "n3 --force",
     "node promote": "n3",
     "shard move": "s1 --from n1",
+    "shard split": "s1",
     "shard transfer-leader": "s1",
     "rebalance start": "",
     "rebalance pause": "",

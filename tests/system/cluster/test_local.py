@@ -270,7 +270,7 @@ def test_up_serves_commands_and_stops_on_ctrl_c(tmp_path: Path) -> None:
             assert pop3.recv(3, socket.MSG_WAITALL) == b"+OK"
         status = mailraft("cluster", "status", directory=tmp_path)
         first, _, _ = status.stdout.partition(b"\n")
-        counts = rb"nodes=3/3 shards=8 under_replicated=0 no_leader=0"
+        counts = rb"nodes=3/3 shards=3 under_replicated=0 no_leader=0"
         assert re.fullmatch(rb"OK epoch=\d+ " + counts, first), first
         assert status.returncode == ExitCode.OK
         assert mailraft("account", "create", "alice", directory=tmp_path).returncode == ExitCode.OK

@@ -21,6 +21,7 @@ DEADLINE_S = 240.0
 
 
 async def wait_for_shards(operator: AdminClient, count: int) -> None:
+    """Wait until the cluster map has at least this many shards."""
     async with asyncio.timeout(DEADLINE_S):
         while len((await operator.map()).shards) < count:  # noqa: ASYNC110
             await asyncio.sleep(0.5)

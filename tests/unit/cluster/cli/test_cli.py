@@ -86,6 +86,7 @@ COMMANDS = [
     ("settings", "set"),
     ("shard", "list"),
     ("shard", "move"),
+    ("shard", "split"),
     ("shard", "show"),
     ("shard", "transfer-leader"),
     ("check", "health"),

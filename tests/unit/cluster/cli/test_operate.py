@@ -89,6 +89,14 @@ class FakeCluster:
         self.all_jobs.insert(0, build_job(job_pb2.JobSpec(decommission=decommission)))
         return cluster_pb2.Node(id=node)
 
+    async def split(self, shard: int, *, validate: bool = False) -> job_pb2.Job:
+        self._record("split", shard, validate=validate)
+        spec = job_pb2.SplitSpec(shard=shard, split_slot=99, child_shard=9)
+        return build_job(job_pb2.JobSpec(split=spec))
+
+    async def list_dominant_accounts(self) -> list[admin_pb2.DominantAccount]:
+        return [admin_pb2.DominantAccount(shard=1, account_id="archive", size_bytes=40 * GIB)]
+
     async def rebalance(
         self, *, concurrent: int = 0, validate: bool = False
     ) -> admin_pb2.RebalanceResponse:
@@ -158,6 +166,20 @@ def run_for_lines(*words: str) -> list[str]:
     result = run(*words)
     assert result.exit_code == ExitCode.OK, result.output
     return result.stdout.splitlines()
+
+
+def test_a_split_is_waited_for_on_request(fake: FakeCluster) -> None:
+    """`shard split` returns at once without --wait, and starts no job with --dry-run."""
+    assert "s1→s1+s9 at slot 99" in run_for_lines("shard", "split", "s1", "--dry-run")[0]
+    assert not fake.changed
+    assert run_for_lines("shard", "split", "s1") == ["s1→s1+s9 at slot 99 started: job j1"]
+    assert run_for_lines("shard", "split", "s1", "--wait") == ["s1→s1+s9 at slot 99 in 2.0 s"]
+
+
+@pytest.mark.usefixtures("fake")
+def test_shard_list_names_a_dominant_account() -> None:
+    """The account that a split cannot help follows the list."""
+    assert " ".join(run_for_lines("shard", "list")[-1].split()) == "s1 archive it stores 40.0 GiB"
 
 
 def test_a_drain_is_waited_for(fake: FakeCluster) -> None:

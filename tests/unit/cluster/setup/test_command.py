@@ -209,7 +209,7 @@ def test_an_absolute_certificate_path_is_on_the_hosts(admin: Administrator) -> N
         ("--host=mail1=127.0.0.11@b", "zone of mail1 cannot change"),
         ("--host=mail2=127.0.0.12", "cannot add mail2-1 to the cluster: no node accepts"),
         ("--domain=a b", "must be one domain"),
-        ("--shards=3", "has 16 shards"),
+        ("--shards=30", "shards, which setup cannot change"),
         ("--backup=mail9:/srv/backup", "there is no host mail9"),
         ("--backup=mail1:backup", "must be an absolute path"),
         ("--tls-key=public/ca.key", "not a certificate and its unencrypted key"),
