@@ -6,7 +6,7 @@ import asyncio
 import datetime as dt
 import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,10 +28,11 @@ from mailraft.cluster.backup.format.manifest import (
     list_backups,
 )
 from mailraft.cluster.backup.format.store import BackupReservation, BackupStore
+from mailraft.cluster.backup.layout import BackupLayout
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.ownership import StoreOwnership
 from mailraft.cluster.backup.renames import RenameCheck, ShardDeletions
-from mailraft.cluster.backup.restoring.account_writer import find_shard
+from mailraft.cluster.backup.shard_map import iter_ancestors
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.engine.snapshot import STATE_FAMILY
@@ -84,16 +85,17 @@ async def create(
         # A full backup reserves the newest one too, because that keeps the log which follows it.
         reservation = BackupReservation(name, compute_tag(earlier[-1].name if earlier else ""))
         await stack.enter_async_context(enter_store(store, store.reserve(reservation)))
-        options = pb.ReadShardRequest(bytes_per_s=bytes_per_s, skip_lost_bodies=skip_lost)
-        shard = partial(_back_up_shard, nodes, store, name, parent, options, on_progress)
-        results = await run_concurrently(
-            (partial(shard, group) for group in nodes.groups), CONCURRENT
+        options = pb.ReadShardRequest(
+            bytes_per_s=bytes_per_s, skip_lost_bodies=skip_lost, follows_splits=True
         )
+        layout = BackupLayout(nodes)
+        shard = partial(_back_up_shard, nodes, layout, store, name, parent, options, on_progress)
+        back_up = partial(_back_up_with_children, layout, shard)
+        results = await back_up(nodes.groups)
         if len(results) > 1 and not is_log_archived:
-            results = await _follow_renames(nodes.map, results, shard)
+            results = await _follow_renames(layout, results, back_up)
         results.sort(key=lambda each: each.shard.group)
-        cluster_map = cluster_pb2.ClusterMap()
-        cluster_map.CopyFrom(nodes.map)
+        cluster_map = layout.build_map()
         versions = {each.shard.group: each.configuration_version for each in results}
         # After a recent forced recovery, a shard's version may be ahead of the map.
         for each in cluster_map.shards:
@@ -134,19 +136,35 @@ class _ShardResult:
     new_bytes: int  # The bytes that were added to the store.
     configuration_version: int
     deletions: ShardDeletions
+    last_slot: int
 
 
 class _DivergedHistoryError(Exception):
     """The shard had a forced recovery since the parent backup, whose bodies cannot be reused."""
 
 
-async def _follow_renames(
-    cluster_map: cluster_pb2.ClusterMap,
-    results: list[_ShardResult],
+async def _back_up_with_children(
+    layout: BackupLayout,
     back_up_shard: Callable[[int], Awaitable[_ShardResult]],
+    groups: Iterable[int],
+) -> list[_ShardResult]:
+    """Back up shards, and then the children to which they turn out to have given slots."""
+    results, pending = list[_ShardResult](), sorted(groups)
+    while pending:
+        reads, pending = [partial(back_up_shard, group) for group in pending], []
+        for each in await run_concurrently(reads, CONCURRENT):
+            results.append(each)
+            pending += await layout.narrow(each.shard.group, each.last_slot)
+    return results
+
+
+async def _follow_renames(
+    layout: BackupLayout,
+    results: list[_ShardResult],
+    back_up: Callable[[Iterable[int]], Awaitable[list[_ShardResult]]],
 ) -> list[_ShardResult]:
     """Read shards again until the backup has every account that was renamed in the meantime."""
-    check = RenameCheck(partial(find_shard, cluster_map))
+    check = RenameCheck(layout.find_shard)
     latest, passes = {each.shard.group: each for each in results}, 1
     while outdated := check.find_outdated({key: each.deletions for key, each in latest.items()}):
         if passes == PASSES_MAX:
@@ -154,16 +172,17 @@ async def _follow_renames(
                 "accounts keep being renamed, so the backup could lack some of them; "
                 "repeat it later, or use `mailraft backup stream`"
             )
-        reads = (partial(back_up_shard, group) for group in sorted(outdated))
-        for each in await run_concurrently(reads, CONCURRENT):
+        for each in await back_up(outdated):
             group = each.shard.group
-            latest[group] = replace(each, new_bytes=latest[group].new_bytes + each.new_bytes)
+            earlier_bytes = latest[group].new_bytes if group in latest else 0
+            latest[group] = replace(each, new_bytes=earlier_bytes + each.new_bytes)
         passes += 1
     return list(latest.values())
 
 
 async def _back_up_shard(
     nodes: BackupNodeClient,
+    layout: BackupLayout,
     store: BackupStore,
     manifest_name: str,
     parent: BackupManifest | None,
@@ -183,6 +202,7 @@ async def _back_up_shard(
             group,
             store,
             manifest_name,
+            slots=layout.slots[group],
             options=options,
             on_progress=on_progress,
         )
@@ -202,6 +222,19 @@ async def _back_up_shard(
     raise AssertionError("unreachable code: the last attempt must return or raise")
 
 
+def _find_base(
+    parent: BackupManifest, cluster_map: cluster_pb2.ClusterMap, group: int
+) -> ShardBackup | None:
+    """Return the part of the previous backup that has a shard's earlier bodies."""
+    if (own := parent.shard(group)) is not None:
+        return own
+    for ancestor, shared_index in iter_ancestors(cluster_map, group):
+        if (base := parent.shard(ancestor)) is not None:
+            # After a split, both sides use the same log positions for different mail.
+            return base if base.index <= shared_index else None
+    return None
+
+
 async def _read_shard(
     nodes: BackupNodeClient,
     node: int,
@@ -210,6 +243,7 @@ async def _read_shard(
     manifest_name: str,
     parent: BackupManifest | None,
     *,
+    slots: set[int],
     options: pb.ReadShardRequest,
     on_progress: ProgressCallback,
 ) -> _ShardResult:
@@ -218,7 +252,7 @@ async def _read_shard(
     Raises _DivergedHistoryError if the parent backup cannot be used as the base of this incremental
     backup.
     """
-    base = parent.shard(group) if parent is not None else None
+    base = _find_base(parent, nodes.map, group) if parent is not None else None
     request = pb.ReadShardRequest(group=group, bodies_above=base.index if base is not None else 0)
     request.MergeFrom(options)
     read = nodes.read_shard(node, request)
@@ -226,16 +260,17 @@ async def _read_shard(
         await read.begin()
         version = nodes.resolve_version(group, node, read.configuration_version)
         history = compute_history(read.applied.index, version)
-        if base is not None and find_reusable_shard(parent, group, history) is None:
+        if base is not None and find_reusable_shard(parent, base.group, history) is None:
             raise _DivergedHistoryError
-        writer = ShardWriter(store, group, read.applied, base, manifest_name)
-        deletions = ShardDeletions(read.time_ms)
+        owned = {each for each in slots if each <= read.last_slot}
+        writer = ShardWriter(store, group, read.applied, base, manifest_name, owned)
+        deletions = ShardDeletions(read.time_ms, owned)
         async for family, rows in read.iter_rows():
             if family == STATE_FAMILY:
                 deletions.add_rows(rows)
             await call_store(store, writer.add_rows, family, rows)
             on_progress(sum(len(key) + len(value) for key, value in rows))
         shard = await call_store(store, writer.finish)
-        return _ShardResult(shard, writer.new_bytes, version, deletions)
+        return _ShardResult(shard, writer.new_bytes, version, deletions, read.last_slot)
     finally:
         read.cancel()

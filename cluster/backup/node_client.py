@@ -15,6 +15,7 @@ import grpc
 
 from mailraft.cluster.backup.format.chunks import Row, decode_rows
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, raft_pb2, snapshot_pb2
 from mailraft.node.consensus.forcing import count_forced_recoveries
@@ -25,6 +26,7 @@ from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.slots import SLOTS
 
 # The timeout for reading one shard, which allows for the lowest plausible rate limit.
 # Reading a large shard can take days, so it is the silence of a node that ends a read.
@@ -52,6 +54,7 @@ class LogRead:
     gap: bool = False
     configuration_version: int = 0  # The membership version, which identifies the history.
     entries: list[raft_pb2.LogEntry] = field(default_factory=list)
+    last_slot: int = SLOTS - 1  # At `applied_index`, the higher slots belong to children.
 
 
 class ShardRead:
@@ -67,6 +70,7 @@ class ShardRead:
         self.applied = AppliedPosition(0, 0, b"")
         self.time_ms = 0  # The rows include every write that was acknowledged before this time.
         self.configuration_version = 0  # 0 if the node's release does not report it.
+        self.last_slot = SLOTS - 1  # The rows of higher slots are foreign.
 
     async def begin(self) -> None:
         first = await self._read()
@@ -76,6 +80,8 @@ class ShardRead:
         self.applied = AppliedPosition(begin.index, begin.term, begin.digest)
         self.configuration_version = begin.configuration_version
         self.time_ms = begin.time_ms
+        if begin.HasField("last_slot"):
+            self.last_slot = begin.last_slot
 
     async def iter_rows(self) -> AsyncIterator[tuple[int, Sequence[Row]]]:
         """Yield (family, rows) for each pack, verifying checksums and the final totals.
@@ -152,7 +158,10 @@ class BackupNodeClient:
         if self._fetch_map is None:
             return
         with suppress(errors.MailraftError):
-            self.map = await self._fetch_map()
+            fetched = await self._fetch_map()
+            if len(fetched.shards) < len(self.map.shards):
+                return  # The server has not learned of a split yet.
+            self.map = fetched
             await self._channels.retain(node.address for node in self.map.nodes)
 
     @property
@@ -201,7 +210,9 @@ class BackupNodeClient:
 
         Raises MailraftError if no replica responds.
         """
-        request = pb.ReadLogRequest(group=group, after_index=after_index, bytes_per_s=bytes_per_s)
+        request = pb.ReadLogRequest(
+            group=group, after_index=after_index, bytes_per_s=bytes_per_s, follows_splits=True
+        )
         failure: errors.MailraftError | None = None
         gap: LogRead | None = None
         nodes = self.list_replica_nodes(group, leader_first=True)
@@ -239,6 +250,8 @@ class BackupNodeClient:
             if response.complete:
                 result.applied_index, result.time_ms = response.applied_index, response.time_ms
                 result.gap = response.gap
+                if response.HasField("last_slot"):
+                    result.last_slot = response.last_slot
                 reported = response.configuration_version
                 result.configuration_version = self.resolve_version(request.group, node, reported)
                 return result
@@ -279,14 +292,15 @@ class BackupNodeClient:
                 failure = errors.from_rpc_error(error)
                 raise type(failure)(f"node {node} cannot restore accounts: {failure}") from error
 
-    async def fetch_contents(self, group: int, account_id: str) -> list[pb.MessageContent] | None:
+    async def fetch_contents(self, account_id: str) -> list[pb.MessageContent] | None:
         """Return the hashes of an account's current messages, or None if the node is too old to
         report them.
         """
-        request = pb.ReadContentsRequest(group=group, account_id=account_id)
 
         async def send(node: int) -> list[pb.MessageContent] | None:
             stub = self._get_stub(node)
+            group = find_shard(self.map, account_id)
+            request = pb.ReadContentsRequest(group=group, account_id=account_id)
             messages: list[pb.MessageContent] = []
             try:
                 async for response in stub.ReadContents(request, timeout=CONTENTS_S_MAX):
@@ -297,22 +311,25 @@ class BackupNodeClient:
                 raise
             return messages
 
-        return await self.call_with_retries(group, send)
+        return await self.call_with_retries(account_id, send)
 
-    async def create_restored(self, group: int, request: pb.CreateRestoredRequest) -> None:
+    async def create_restored(self, request: pb.CreateRestoredRequest) -> None:
         """Create a restored account on the shard's current leader. Raises MailraftError."""
 
         async def send(node: int) -> None:
             await self._get_stub(node).CreateRestored(request, timeout=CREATE_S_MAX)
 
-        await self.call_with_retries(group, send)
+        await self.call_with_retries(request.account_id, send)
 
-    async def call_with_retries(self, group: int, send: Callable[[int], Awaitable[T]]) -> T:
+    async def call_with_retries(self, route: int | str, send: Callable[[int], Awaitable[T]]) -> T:
         """Send a request to each replica in turn until one succeeds, retrying during a leader
         election.
+
+        `route` is a shard, or an account that is followed to its new shard after a split.
         """
         deadline_s = 0.0
         while True:
+            group = find_shard(self.map, route) if isinstance(route, str) else route
             failure: errors.MailraftError = errors.NoLeaderError(f"shard {group}")
             for node in self.list_replica_nodes(group, leader_first=True):
                 try:

@@ -36,7 +36,7 @@ class PackClient:
     """Calls the current leader of a shard. Every method may raise MailraftError."""
 
     def __init__(self, nodes: BackupNodeClient) -> None:
-        self._nodes = nodes
+        self.nodes = nodes
 
     async def check(self, group: int, *, read: bool = False) -> ShardPacks:
         """Find the lost packs of a shard. With `read`, every cold body is verified."""
@@ -55,12 +55,12 @@ class PackClient:
                 raise
             raise errors.UnavailableError(f"node {node} ended the check of shard {group} early")
 
-        return await self._nodes.call_with_retries(group, send)
+        return await self.nodes.call_with_retries(group, send)
 
     async def salvage(self, group: int) -> int:
         """Recall what the bucket still has of the lost packs that `check` has just found."""
         request = pb.SalvagePacksRequest(group=group)
-        response: pb.SalvagePacksResponse = await self._nodes.call_with_retries(
+        response: pb.SalvagePacksResponse = await self.nodes.call_with_retries(
             group, lambda node: self._get_stub(node).SalvagePacks(request, timeout=SHARD_S_MAX)
         )
         return response.bodies
@@ -70,7 +70,7 @@ class PackClient:
         request = pb.RestoreBodiesRequest(group=group)
         for (index, ordinal), stored in copies.items():
             request.bodies.add(index=index, ordinal=ordinal, stored=stored)
-        response: pb.RestoreBodiesResponse = await self._nodes.call_with_retries(
+        response: pb.RestoreBodiesResponse = await self.nodes.call_with_retries(
             group, lambda node: self._get_stub(node).RestoreBodies(request, timeout=WRITE_S_MAX)
         )
         return {(each.index, each.ordinal) for each in response.rejected}
@@ -80,7 +80,7 @@ class PackClient:
         request = pb.MoveMessagesRequest(group=group)
         for account_id, numbers in messages.items():
             request.accounts.add(account_id=account_id, messages=numbers)
-        response: pb.MoveMessagesResponse = await self._nodes.call_with_retries(
+        response: pb.MoveMessagesResponse = await self.nodes.call_with_retries(
             group, lambda node: self._get_stub(node).MoveMessages(request, timeout=WRITE_S_MAX)
         )
         return response.bodies
@@ -88,7 +88,7 @@ class PackClient:
     async def drop_unknown(self, group: int, *, dry_run: bool) -> int:
         """Delete the packs of which a shard has no record, and return their number."""
         request = pb.DropUnknownPacksRequest(group=group, validate_only=dry_run)
-        response: pb.DropUnknownPacksResponse = await self._nodes.call_with_retries(
+        response: pb.DropUnknownPacksResponse = await self.nodes.call_with_retries(
             group, lambda node: self._get_stub(node).DropUnknownPacks(request, timeout=SHARD_S_MAX)
         )
         return response.packs
@@ -96,17 +96,17 @@ class PackClient:
     async def detach(self, group: int, *, dry_run: bool) -> None:
         """Make a shard recall its bodies, and then forget its packs without deleting them."""
         request = pb.DetachPacksRequest(group=group, validate_only=dry_run)
-        await self._nodes.call_with_retries(
+        await self.nodes.call_with_retries(
             group, lambda node: self._get_stub(node).DetachPacks(request, timeout=WRITE_S_MAX)
         )
 
     async def claim(self, group: int, *, dry_run: bool) -> int:
         """Remove the claims of other clusters on a shard's packs, and return their number."""
         request = pb.ClaimPacksRequest(group=group, validate_only=dry_run)
-        response: pb.ClaimPacksResponse = await self._nodes.call_with_retries(
+        response: pb.ClaimPacksResponse = await self.nodes.call_with_retries(
             group, lambda node: self._get_stub(node).ClaimPacks(request, timeout=WRITE_S_MAX)
         )
         return response.other_claims
 
     def _get_stub(self, node: int) -> PackServiceAsyncStub:
-        return PackServiceStub(self._nodes.get_channel(node))
+        return PackServiceStub(self.nodes.get_channel(node))

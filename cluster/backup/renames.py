@@ -7,10 +7,11 @@ reads the new shard before the copy and the old shard after the deletion, it lac
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from mailraft.cluster.backup.format.chunks import parse_slot
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
 
@@ -25,6 +26,7 @@ class ShardDeletions:
     """The deleted accounts of a shard, and the time at which that shard was read."""
 
     read_ms: int
+    slots: Container[int]  # The rows of other slots are foreign.
     deleted_ms: dict[str, int] = field(default_factory=dict)
     # The only target of each alias that has the name of a deleted account.
     successors: dict[str, str] = field(default_factory=dict)
@@ -33,7 +35,8 @@ class ShardDeletions:
         """Examine the next rows of the shard's state, in which accounts precede aliases."""
         for key, value in rows:
             if key < keys.SHARD_ROWS:
-                if key == keys.tombstone(key[: keys.ACCOUNT_HEADER_BYTES + key[2]]):
+                is_tombstone = key == keys.tombstone(key[: keys.ACCOUNT_HEADER_BYTES + key[2]])
+                if is_tombstone and parse_slot(key) in self.slots:
                     tombstone = record_pb2.AccountTombstone.FromString(value)
                     self.deleted_ms[keys.parse_account(key).decode()] = tombstone.deleted_ms
             elif keys.ALIASES[0] <= key < keys.ALIASES[1]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
 
-from mailraft.cluster.backup.format.chunks import decode_rows
+from mailraft.cluster.backup.format.chunks import decode_rows, parse_slot
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import ShardBackup
 from mailraft.cluster.backup.restoring.account import (
@@ -34,6 +34,7 @@ _ORDINAL_END = 2**32 - 1
 class RowCounter:
     """Counts the rows of a shard as they are loaded, and checks their order and totals."""
 
+    slots: Container[int]  # The accounts and messages of other slots are foreign.
     rows: int = 0
     bodies: int = 0
     size_bytes: int = 0
@@ -57,8 +58,8 @@ class RowCounter:
             if pack.family == BODY_FAMILY:
                 self.bodies += 1
             else:
-                self._accounts += keys.is_account_record(key)
-                self._messages += keys.is_message_record(key)
+                self._accounts += keys.is_account_record(key) and parse_slot(key) in self.slots
+                self._messages += keys.is_message_record(key) and parse_slot(key) in self.slots
                 self._live += keys.is_blob(key)
 
     def finish(self, shard: ShardBackup) -> None:

@@ -18,6 +18,7 @@ from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, St
 from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.ownership import StoreOwnership, StoreSharedError
 from mailraft.cluster.backup.prune import prune
+from mailraft.cluster.backup.shard_map import collect_origins
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import raft_pb2
 from mailraft.wire import errors
@@ -128,31 +129,25 @@ class LogArchiver:
         self._positions = dict(self._archive.positions)
         self._last_write_s = time.monotonic()
         manifests = await self._list_backups()
+        self._add_children()
         # A shard that is not yet archived starts after the newest backup.
         for shard in manifests[-1].shards if manifests else ():
             self._positions.setdefault(shard.group, _get_backup_position(manifests[-1], shard))
+        self._add_children()
         missing = set(self.nodes.groups) - self._positions.keys()
         if missing or not manifests:
             await self._take_base_backup(BEGIN, missing or set(self.nodes.groups))
 
     async def step(self) -> None:
         """Poll every shard once, then write a segment or take a backup if one is needed."""
-
-        async def poll(group: int) -> tuple[int, LogRead | None]:
-            return group, await self._read(group)
-
-        if self._failed:
-            await self.nodes.refresh_map()
-        results = await run_concurrently(
-            (partial(poll, each) for each in self.nodes.groups), CONCURRENT
-        )
-        reads = {group: read for group, read in results if read is not None}
+        reads = await self._poll()
         forced = {
             group
             for group, read in reads.items()
             if _get_read_history(read) > self._get_archived_history(group)
         }
         gaps = {group for group, read in reads.items() if read.gap} - forced
+        gaps |= set(self.nodes.groups) - self._positions.keys()
         for group in reads.keys() - forced - gaps:
             self._buffer(group, reads[group])
         is_segment_due = time.monotonic() - self._last_write_s >= self.segment_s
@@ -176,6 +171,53 @@ class LogArchiver:
     async def _confirm_and_flush(self, *, force_head: bool = False) -> None:
         await self._ownership.confirm(RENEW_TOKEN_S if self._buffered else IDLE_HEAD_S)
         await call_store(self.store, partial(self.flush, force_head=force_head))
+
+    async def _poll(self) -> dict[int, LogRead]:
+        """Read the new entries of all shards, including the children that they reveal."""
+
+        async def poll(group: int) -> tuple[int, LogRead | None]:
+            return group, await self._read(group)
+
+        if self._failed:
+            await self.nodes.refresh_map()
+        self._add_children()
+        reads, polled = dict[int, LogRead](), set[int]()
+        while groups := sorted((self._positions.keys() & self.nodes.groups) - polled):
+            polled.update(groups)
+            results = await run_concurrently((partial(poll, each) for each in groups), CONCURRENT)
+            reads |= {group: read for group, read in results if read is not None}
+            if self._find_unknown_splits(reads):
+                await self.nodes.refresh_map()
+                self._add_children()
+        # The archive would otherwise seem complete without the child's mail. The parent keeps its
+        # log until the split is in the map.
+        for group in self._find_unknown_splits(reads):
+            self._failed[group] = "the shard was split, and the new shard cannot be archived yet"
+            del reads[group]
+        return reads
+
+    def _find_unknown_splits(self, reads: dict[int, LogRead]) -> set[int]:
+        """Return the shards that have given slots to a child that has no archive position."""
+        origins = self._archive.origins
+        parents = {origins[child].parent_shard for child in origins.keys() - self._positions.keys()}
+        return {
+            each.shard
+            for each in self.nodes.map.slots
+            if each.shard in reads
+            and (each.shard in parents or each.last_slot > reads[each.shard].last_slot)
+        }
+
+    def _add_children(self) -> None:
+        """Start the archive of each new child in the map at the beginning of its log."""
+        self._archive.origins |= collect_origins(self.nodes.map)
+        for shard in sorted(self.nodes.map.shards, key=lambda each: each.id):
+            origin, parent = shard.origin, self._positions.get(shard.origin.parent_shard)
+            # If a forced recovery took the parent past the commit, the child needs a base backup.
+            if shard.id not in self._positions and parent and parent.index < origin.split_index:
+                # Either side may have had a forced recovery that the other does not share.
+                version = min(parent.configuration_version, shard.configuration_version)
+                position = ArchivePosition(origin.split_index + 1, parent.time_ms, version)
+                self._positions[shard.id] = position
 
     async def _read(self, group: int) -> LogRead | None:
         try:
@@ -221,20 +263,20 @@ class LogArchiver:
         try:
             manifest = await self.take_backup()
         except (StoreBusyError, errors.MailraftError) as error:
-            if not self._positions.keys() >= set(self.nodes.groups):
+            if reason == BEGIN and not self._positions.keys() >= set(self.nodes.groups):
                 raise  # There is no earlier position to continue from.
             log.warning("could not take a backup: %s", error)
             # The log is not polled during an attempt, which may wait minutes for cold storage.
             if isinstance(error, errors.MailraftError):
                 self._next_attempt_s = time.monotonic() + BACKUP_RETRY_S
             return
+        self._add_children()
         if reason == FORCED:
             # Record how far the previous history is complete, because the next head file will not.
             await self._write_positions(force_segment=True)
-        for group in groups:
-            shard = manifest.shard(group)
-            if shard is not None:
-                self._positions[group] = _get_backup_position(manifest, shard)
+        for shard in manifest.shards:
+            if shard.group in groups or shard.group not in self._positions:
+                self._positions[shard.group] = _get_backup_position(manifest, shard)
         await self._write_positions(force_segment=bool(groups))
         self.on_backup(manifest, reason)
         if self.schedule.keep:

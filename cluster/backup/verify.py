@@ -7,6 +7,7 @@ archived log that follows.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,8 @@ from mailraft.cluster.backup.format.envelope import DamagedBackupError, NewerBac
 from mailraft.cluster.backup.format.manifest import (
     BackupManifest,
     ShardBackup,
+    ShardSelector,
+    SlotOwner,
     decode,
     list_manifest_names,
 )
@@ -81,8 +84,10 @@ class _BackupVerifier:
         self._store, self._cluster_id = store, cluster_id
         self._on_progress, self._scratch_directory = on_progress, scratch_directory
         self._result = VerificationResult()
+        self._manifests: list[BackupManifest] = []
         # For each intact segment, the last archived index of each shard.
         self._last_indexes: dict[str, dict[int, int]] = {}
+        self._origins: dict[int, cluster_pb2.ShardOrigin] = {}  # By child.
 
     def run(self, ids: tuple[str, ...]) -> VerificationResult:
         result = self._result
@@ -92,6 +97,7 @@ class _BackupVerifier:
         result.backups = len(selected)
         if not manifests and not result.problems:
             result.problems.append("there is no backup, and the log cannot be restored without one")
+        self._manifests = manifests
         groups = {shard.group for each in selected for shard in each.shards}
         for group in sorted(groups):
             bases = BaseBackups(manifests, self._store, group)
@@ -139,6 +145,10 @@ class _BackupVerifier:
                 )
             else:
                 self._last_indexes[name] = {each.group: each.last_index for each in shards}
+                for each in shards:
+                    if each.HasField("origin") and each.group not in self._origins:
+                        # A reference would keep the whole segment in memory.
+                        self._origins[each.group] = deepcopy(each.origin)
                 self._result.segments += 1
         try:
             read_head(self._store, self._cluster_id)
@@ -156,7 +166,8 @@ class _BackupVerifier:
         self, bases: BaseBackups, manifest: BackupManifest, shard: ShardBackup
     ) -> None:
         """Verify one shard of a backup, then replay the log up to the next backup or to its end."""
-        result, rows, problems = self._result, RowCounter(), list[str]()
+        result, problems = self._result, list[str]()
+        rows = RowCounter(manifest.collect_slots(shard.group))
         result.shards += 1
         load = partial(
             load_shard,
@@ -170,18 +181,19 @@ class _BackupVerifier:
                 rows.finish(shard)
                 problems += [*rows.problems, *find_unreadable(state)]
                 log = self._open_log(manifest, state)
-                matches_next = self._replay_matches(bases, manifest, state, log)
+                matches_next = self._replay_matches(bases, manifest, state, log, shard.group)
                 problems += find_unreadable(state, shard.index)
                 clock_ms = state.clock_ms
             if not matches_next and log.is_doubtful:
                 with load() as state:
                     log = self._open_log(manifest, state, trust=False)
-                    matches_next = self._replay_matches(bases, manifest, state, log)
+                    matches_next = self._replay_matches(bases, manifest, state, log, shard.group)
                     clock_ms = state.clock_ms
             if log.is_mixed:
                 problems.append(_describe_mixed_history(bases, log, clock_ms))
             elif not matches_next:
                 problems.append("replaying the log after it does not lead to the next backup")
+            problems += self._verify_children(manifest, shard, (shard.group,), log.index)
         except _DAMAGE_ERRORS as error:
             problems.append(str(error))
         result.problems += [f"{manifest.id} shard {shard.group}: {problem}" for problem in problems]
@@ -189,32 +201,60 @@ class _BackupVerifier:
         result.bodies += rows.bodies
         result.size_bytes += rows.size_bytes
 
+    def _verify_children(
+        self, manifest: BackupManifest, shard: ShardBackup, lineage: tuple[int, ...], index: int
+    ) -> Iterator[str]:
+        """Replay each shard that was split off between a backup and `index`, and yield problems.
+
+        `lineage` leads from the shard of the backup to the parent of those shards.
+        """
+        for child, origin in self._origins.items():
+            if origin.parent_shard != lineage[-1] or not shard.index < origin.split_index <= index:
+                continue
+            owner, groups = SlotOwner(origin.split_slot), (*lineage, child)
+            bases = BaseBackups(self._manifests, self._store, owner)
+            names = list(self._iter_later_segments(groups, shard.index))
+            log = LogAfterBackup(self._store, manifest, owner, names=names)
+            with load_shard(
+                self._store, manifest, owner, scratch_directory=self._scratch_directory
+            ) as state:
+                if not self._replay_matches(bases, manifest, state, log, owner):
+                    yield f"replaying the log of shard {child} does not lead to the next backup"
+                for problem in find_unreadable(state, origin.split_index):
+                    yield f"after the split, in shard {child}: {problem}"
+            yield from self._verify_children(manifest, shard, groups, log.index)
+
     def _open_log(
         self, base: BackupManifest, state: RestoredShard, *, trust: bool = True
     ) -> LogAfterBackup:
-        names = self._iter_later_segments(state.group, state.position[0])
+        names = list(self._iter_later_segments((state.group,), state.position[0]))
         return LogAfterBackup(self._store, base, state.group, trust=trust, names=names)
 
     def _replay_matches(
-        self, bases: BaseBackups, base: BackupManifest, state: RestoredShard, log: LogAfterBackup
+        self,
+        bases: BaseBackups,
+        base: BackupManifest,
+        state: RestoredShard,
+        log: LogAfterBackup,
+        group: ShardSelector,
     ) -> bool:
         """Replay the log, and return whether the result matches the next backup, if there is
         one.
         """
         next_backup = bases.find_next(base)
         if next_backup is not None:
-            return replay_and_compare(state, log, next_backup)
+            return replay_and_compare(state, log, next_backup.shard(group))
         state.apply(log, None)
         return True
 
-    def _iter_later_segments(self, group: int, index: int) -> Iterator[str]:
-        """Yield the segments with entries of the shard after `index`, up to the first damaged
+    def _iter_later_segments(self, groups: tuple[int, ...], index: int) -> Iterator[str]:
+        """Yield the segments with entries of the shards after `index`, up to the first damaged
         segment.
         """
         for name in list_segment_names(self._store, self._cluster_id):
             if name not in self._last_indexes:
                 return
-            if self._last_indexes[name].get(group, 0) > index:
+            if any(self._last_indexes[name].get(each, 0) > index for each in groups):
                 yield name
 
 

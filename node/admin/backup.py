@@ -26,6 +26,7 @@ from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
@@ -88,6 +89,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self._busy = True
         try:
             time_ms = await self._catch_up(request.group)
+            last_slot = self._read_last_slot(request)
             source = BackupSource(
                 self._store,
                 request.group,
@@ -103,6 +105,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
                 digest=applied.digest,
                 time_ms=time_ms,
                 configuration_version=self._version(request.group),
+                last_slot=last_slot,
             )
             throttle = Throttle(self._lag_ms, request.bytes_per_s)
             async for response in _stream_packs(source, begin, throttle):
@@ -131,10 +134,12 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         try:
             validate.check_account_id(request.account_id)
             await self._catch_up(request.group)
+            self._check_owned(request)
             throttle = Throttle(self._lag_ms)
             for batch in _iter_contents(self._store.view(request.group), request.account_id):
                 yield pb.ReadContentsResponse(messages=batch)
                 await throttle.pace(STEP_BYTES)
+            self._check_owned(request)  # A split may have pruned the rows during the call.
         except errors.MailraftError as error:
             await errors.abort(context, error)
         except EngineError as error:
@@ -178,6 +183,23 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             raise errors.ShardNotFoundError(f"this node is only a witness of shard {group}")
         return replica
 
+    def _read_last_slot(self, request: pb.ReadShardRequest | pb.ReadLogRequest) -> int:
+        """Return the highest slot that a shard may own, or refuse a caller that would ignore it."""
+        record = ownership.read_split(self._store.view(request.group))
+        if record.split_index and not request.follows_splits:
+            raise errors.JobConflictError(
+                f"shard {request.group} was part of a split, so its backup needs release 0.6.0 or "
+                "later; upgrade mailraft on the backup host"
+            )
+        return record.last_slot
+
+    def _check_owned(self, request: pb.ReadContentsRequest) -> None:
+        slots = ownership.read_slots(self._store.view(request.group))
+        if compute_slot(request.account_id) not in slots:
+            raise errors.StaleRouteError(
+                f"shard {request.group} was split, and another one has this account"
+            )
+
     def _version(self, group: GroupId) -> int:
         """Return a local replica's configuration version, which also counts how often it was
         forced.
@@ -188,6 +210,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
     async def _read_entries(self, request: pb.ReadLogRequest) -> AsyncIterator[pb.ReadLogResponse]:
         group, index = request.group, request.after_index
         time_ms = await self._catch_up(group)
+        last_slot = self._read_last_slot(request)
         self._hold_log(group, index)
         last, version = self._store.applied(group)[0], self._version(group)
         log, throttle = self._store.log(group), Throttle(self._lag_ms, request.bytes_per_s)
@@ -203,7 +226,11 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             yield pb.ReadLogResponse(entries=map(entry_to_wire, entries))
             await throttle.pace(sum(entry.size_bytes for entry in entries))
         yield pb.ReadLogResponse(
-            complete=True, time_ms=time_ms, applied_index=last, configuration_version=version
+            complete=True,
+            time_ms=time_ms,
+            applied_index=last,
+            configuration_version=version,
+            last_slot=last_slot,
         )
 
     async def _create(self, request: pb.CreateRestoredRequest) -> None:

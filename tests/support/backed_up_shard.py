@@ -161,7 +161,9 @@ class BackedUpShard:
 class ShardNodes:
     """A fake of the nodes that a backup stream reads from, answering like BackupService."""
 
-    map = cluster_pb2.ClusterMap(cluster_id=CLUSTER)
+    map = cluster_pb2.ClusterMap(
+        cluster_id=CLUSTER, slots=[{"last_slot": SLOTS - 1, "shard": GROUP}]
+    )
     groups = (GROUP,)
 
     def __init__(self, shard: BackedUpShard, now_ms: int = 0) -> None:
@@ -201,7 +203,7 @@ class _ShardRead:
     def __init__(self, shard: BackedUpShard, bodies_above: int) -> None:
         source = shard.engine.snapshot(GROUP, bodies_above=bodies_above)
         self.applied, self.configuration_version = source.applied, shard.configuration_version
-        self.time_ms = START_MS
+        self.time_ms, self.last_slot = START_MS, SLOTS - 1
         self._packs = list(source.packs())
 
     async def begin(self) -> None:

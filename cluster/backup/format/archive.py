@@ -23,6 +23,7 @@ from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Entry
 from mailraft.node.consensus.messages import DamagedEntryError, entries_from_wire
+from mailraft.v1 import cluster_pb2
 
 # A low level is enough, because message bodies are already compressed.
 ZSTD_LEVEL = 1
@@ -55,6 +56,7 @@ class LogArchive:
     store: BackupStore
     cluster_id: str
     positions: dict[int, ArchivePosition] = field(default_factory=dict)
+    origins: dict[int, cluster_pb2.ShardOrigin] = field(default_factory=dict)  # By child.
     _last_name: str = ""
     # Each shard's history in the last segment.
     _histories: dict[int, int] = field(default_factory=dict)
@@ -71,6 +73,8 @@ class LogArchive:
         if names:
             self._last_name = names[-1]
             for shard in read_segment(self.store, names[-1]).shards:
+                if shard.HasField("origin"):
+                    self.origins[shard.group] = shard.origin
                 stored = get_position(shard)
                 head_position = self.positions.get(shard.group)
                 # The head file does not record the history. If the shard has several, trust the
@@ -112,12 +116,13 @@ class LogArchive:
                         last_index=position.index,
                         configuration_version=position.configuration_version,
                         time_ms=position.time_ms,
+                        origin=self.origins.get(group),
                     )
                     for group, position in sorted(self.positions.items())
                 ]
             )
             compressed = zstandard.compress(segment.SerializeToString(), ZSTD_LEVEL)
-            sealed = seal(BackupFileKind.SEGMENT, compressed)
+            sealed = seal(BackupFileKind.SEGMENT, compressed, has_splits=bool(self.origins))
             self._last_name = self._generate_segment_name()
             self.store.put(self._last_name, sealed)
             self._histories = histories

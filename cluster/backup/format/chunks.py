@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -33,6 +33,7 @@ from mailraft.node.engine.snapshot import (
     decode_pack,
     encode_row,
 )
+from mailraft.node.mailstore.splits import ownership
 from mailraft.wire.bodies import ZSTD_LEVEL
 
 CHUNK_BYTES_MIN = 64 * 1024
@@ -43,9 +44,14 @@ CUT_ONE_IN = 256
 Row = tuple[bytes, bytes]
 
 
+def parse_slot(key: bytes) -> int:
+    """Return the slot of one of an account's rows."""
+    return int.from_bytes(key[: keys.U16.size])
+
+
 class ShardWriter:
     """Receives a shard's rows in key order and writes the chunks that the store does not have
-    yet.
+    yet. Only the accounts and messages in `slots` are counted.
     """
 
     def __init__(
@@ -55,8 +61,9 @@ class ShardWriter:
         applied: AppliedPosition,
         parent: ShardBackup | None,
         manifest_name: str = "",
+        slots: Container[int] = ownership.ALL_SLOTS,
     ) -> None:
-        self._manifest_name = manifest_name
+        self._manifest_name, self._slots = manifest_name, slots
         self._parent_state = {each.sha256: each for each in parent.state} if parent else {}
         self._store, self._group, self._applied = store, group, applied
         self._parents = parent.body_chunks if parent is not None else ()
@@ -113,8 +120,8 @@ class ShardWriter:
         )
 
     def _count(self, key: bytes, value: bytes) -> None:
-        self._accounts += keys.is_account_record(key)
-        self._messages += keys.is_message_record(key)
+        self._accounts += keys.is_account_record(key) and parse_slot(key) in self._slots
+        self._messages += keys.is_message_record(key) and parse_slot(key) in self._slots
         if keys.is_blob(key):
             self._live_bodies += 1
             index, _ = keys.parse_blob(key)

@@ -9,6 +9,9 @@ from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.objects import encryption
 
 FORMAT = 1
+# Manifests and segments that involve a split have this format. Earlier releases must reject them,
+# because they would restore foreign rows and omit the children.
+SPLIT_FORMAT = 2
 _MAGIC = b"mailraft-backup"
 _HEADER_MAX_BYTES = 256
 
@@ -50,9 +53,9 @@ class BackupKeyError(ClusterError):
         )
 
 
-def seal(kind: BackupFileKind, data: bytes) -> bytes:
+def seal(kind: BackupFileKind, data: bytes, *, has_splits: bool = False) -> bytes:
     """Return `data` with the header line that identifies and checksums it."""
-    return _build_header(kind, data) + data
+    return _build_header(kind, data, SPLIT_FORMAT if has_splits else FORMAT) + data
 
 
 def unseal(kind: BackupFileKind, name: str, sealed: bytes) -> bytes:
@@ -62,15 +65,22 @@ def unseal(kind: BackupFileKind, name: str, sealed: bytes) -> bytes:
     """
     end = sealed.find(b"\n", 0, _HEADER_MAX_BYTES) + 1
     data = sealed[end:]
-    if end and sealed[:end] == _build_header(kind, data):
+    if end and any(
+        sealed[:end] == _build_header(kind, data, each) for each in (FORMAT, SPLIT_FORMAT)
+    ):
         return data
     if sealed.startswith(encryption.MAGIC):
         raise BackupKeyError.for_missing_key(name)
     words = sealed[:end].split()
     format_version = words[1].decode("ascii", "replace") if len(words) == 4 else ""
-    if words[:1] == [_MAGIC] and format_version.isdecimal() and FORMAT < int(format_version) < 100:
+    if (
+        words[:1] == [_MAGIC]
+        and format_version.isdecimal()
+        and SPLIT_FORMAT < int(format_version) < 100
+    ):
         raise NewerBackupError(
-            f"{name} has format {format_version}, but this release supports only format {FORMAT}",
+            f"{name} has format {format_version}, but this release supports only formats "
+            f"up to {SPLIT_FORMAT}",
             "use the release that created it",
         )
     raise DamagedBackupError(
@@ -78,6 +88,6 @@ def unseal(kind: BackupFileKind, name: str, sealed: bytes) -> bytes:
     )
 
 
-def _build_header(kind: BackupFileKind, data: bytes) -> bytes:
+def _build_header(kind: BackupFileKind, data: bytes, format_version: int) -> bytes:
     digest = hashlib.sha256(data).hexdigest()
-    return b"%s %d %s %s\n" % (_MAGIC, FORMAT, kind.value.encode(), digest.encode())
+    return b"%s %d %s %s\n" % (_MAGIC, format_version, kind.value.encode(), digest.encode())

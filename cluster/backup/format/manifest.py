@@ -13,6 +13,7 @@ from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBacku
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.errors import ClusterError, ExitCode
+from mailraft.wire.slots import SLOTS
 
 
 class BackupNotFoundError(ClusterError):
@@ -20,6 +21,16 @@ class BackupNotFoundError(ClusterError):
 
     exit_code = ExitCode.NOT_FOUND
     reason = "BACKUP_NOT_FOUND"
+
+
+@dataclass(frozen=True, slots=True)
+class SlotOwner:
+    """Selects whichever shard owns a slot, so that a restore follows its accounts across splits."""
+
+    slot: int
+
+
+ShardSelector = int | SlotOwner
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +80,8 @@ class BackupManifest:
     ended_ms: int
     parent: str  # The ID of the backup whose bodies are reused; empty for a full backup.
     new_bytes: int  # The bytes that this backup added to the store.
-    cluster_map: dict[str, Any] = field(default_factory=dict)  # In protobuf's JSON encoding.
+    # In protobuf's JSON encoding. It assigns each slot to the shard whose backup supplies it.
+    cluster_map: dict[str, Any] = field(default_factory=dict)
     settings: dict[str, Any] = field(default_factory=dict)
     shards: tuple[ShardBackup, ...] = ()
 
@@ -87,8 +99,21 @@ class BackupManifest:
             yield from shard.state
             yield from shard.body_chunks
 
-    def shard(self, group: int) -> ShardBackup | None:
+    def shard(self, group: ShardSelector) -> ShardBackup | None:
+        if isinstance(group, SlotOwner):
+            slot = group.slot
+            group = next((owner for owner, slots in self._iter_ranges() if slot in slots), 0)
         return next((each for each in self.shards if each.group == group), None)
+
+    def collect_slots(self, group: int) -> set[int]:
+        """Return the slots that the backup of a shard supplies. Its other rows are foreign."""
+        if "slots" not in self.cluster_map:
+            return set(range(SLOTS))
+        return {slot for owner, slots in self._iter_ranges() if owner == group for slot in slots}
+
+    def _iter_ranges(self) -> Iterator[tuple[int, range]]:
+        for each in self.cluster_map.get("slots", ()):
+            yield each["shard"], range(each.get("firstSlot", 0), each.get("lastSlot", 0) + 1)
 
     def configuration_version(self, group: int) -> int:
         """Return a shard's membership version from the saved cluster map, or 0 if it has none."""
@@ -105,14 +130,14 @@ class BackupManifest:
         positions = [(self.history(each.group), each.index) for each in self.shards]
         return self.began_ms, positions, self.id
 
-    def history(self, group: int) -> int:
+    def history(self, group: ShardSelector) -> int:
         """Return a shard's history number in this backup: the count of its forced recoveries.
 
         A `backup stream` of release 0.3.0 that ran during a forced recovery recorded the previous
         history instead.
         """
         shard = self.shard(group)
-        return compute_history(shard.index if shard else 0, self.configuration_version(group))
+        return compute_history(shard.index, self.configuration_version(shard.group)) if shard else 0
 
     @property
     def keeps_histories_apart(self) -> bool:
@@ -129,7 +154,9 @@ class BackupManifest:
         fields = asdict(
             self, dict_factory=lambda items: dict(each for each in items if each != ("file", ""))
         )
-        return seal(BackupFileKind.MANIFEST, json.dumps(fields, indent=1).encode())
+        has_splits = any("origin" in each for each in self.cluster_map.get("shards", ()))
+        data = json.dumps(fields, indent=1).encode()
+        return seal(BackupFileKind.MANIFEST, data, has_splits=has_splits)
 
 
 def compute_tag(manifest_name: str) -> str:

@@ -113,7 +113,7 @@ def read_account(shard: RestoredShard, account_id: str) -> AccountSnapshot | Non
     view = shard.view
     prefix = keys.account_prefix(compute_slot(account_id), account_id.encode())
     row = view.get(keys.account_record(prefix))
-    if row is None:
+    if row is None or not shard.owns(account_id):
         return None
     mailboxes = tuple(
         record_pb2.MailboxRecord.FromString(value)
@@ -139,11 +139,12 @@ def _filter_visible(
 
 
 def iter_account_ids(shard: RestoredShard) -> Iterator[str]:
-    """Yield the IDs of all accounts in a restored shard."""
+    """Yield the IDs of all accounts that a restored shard owns."""
     position = b""
     while (row := next(shard.view.scan(position, keys.SHARD_ROWS), None)) is not None:
         key, _ = row
         header = key[: keys.ACCOUNT_HEADER_BYTES + key[2]]
-        if shard.view.get(keys.account_record(header)) is not None:
-            yield keys.parse_account(key).decode()
+        name = keys.parse_account(key).decode()
+        if shard.owns(name) and shard.view.get(keys.account_record(header)) is not None:
+            yield name
         position = keys.prefix_end(header)

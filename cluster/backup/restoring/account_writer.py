@@ -22,9 +22,9 @@ from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
 from mailraft.cluster.backup.restoring.preview import MailboxPreview, preview_mailboxes
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
+from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.v1 import account_pb2, cluster_pb2, message_pb2
 from mailraft.wire import tokens
-from mailraft.wire.slots import compute_slot
 
 
 @dataclass(slots=True)
@@ -47,13 +47,6 @@ class RestoreTarget:
         return self.nodes.map
 
 
-def find_shard(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:
-    """Return the shard that stores an account."""
-    slot = compute_slot(account_id)
-    parts = cluster_map.slots
-    return next(each.shard for each in parts if each.first_slot <= slot <= each.last_slot)
-
-
 async def write_account(
     target: RestoreTarget,
     source: BackupSnapshotSource,
@@ -69,11 +62,11 @@ async def write_account(
     Whatever was added to the account after `start_state` is kept. Raises ColdMoveError,
     DamagedBackupError or MailraftError.
     """
-    group = find_shard(target.map, account.account_id)
 
     async def move_cold(pairs: Sequence[tuple[message_pb2.Message, str]]) -> None:
         if target.cold is not None:
             records = [(source.read_record(original), copy_id) for original, copy_id in pairs]
+            group = find_shard(target.map, account.account_id)
             await target.cold.add(group, source.snapshot, records)
 
     async def on_appended(pairs: Sequence[tuple[message_pb2.Message, str]]) -> None:
@@ -86,7 +79,7 @@ async def write_account(
         CopyTarget(target.client, account),
         policy,
         result,
-        fetch_hashes=partial(_fetch_hashes, target.nodes, group, account.account_id),
+        fetch_hashes=partial(_fetch_hashes, target.nodes, account.account_id),
         on_appended=on_appended,
         on_found=None if target.cold is None else move_cold,
     ) as reconciler:
@@ -117,9 +110,7 @@ async def preview_new_account(
     return result
 
 
-async def _fetch_hashes(
-    nodes: BackupNodeClient, group: int, account_id: str
-) -> Iterable[MessageHash]:
+async def _fetch_hashes(nodes: BackupNodeClient, account_id: str) -> Iterable[MessageHash]:
     return (
         MessageHash(
             tokens.format_message_id(each.message),
@@ -127,5 +118,5 @@ async def _fetch_hashes(
             each.internal_time_ms,
             each.expunged,
         )
-        for each in await nodes.fetch_contents(group, account_id) or ()
+        for each in await nodes.fetch_contents(account_id) or ()
     )

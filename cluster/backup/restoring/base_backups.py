@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import accumulate
 
-from mailraft.cluster.backup.format.manifest import BackupManifest
+from mailraft.cluster.backup.format.manifest import BackupManifest, ShardSelector
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.time_format import format_time
@@ -21,16 +21,20 @@ class NotArchivedError(ClusterError):
 
 
 class BaseBackups:
-    """The backups that contain one shard.
+    """The backups that contain one shard, or the successive owners of one slot.
 
     Each forced recovery starts a new history, and a point in time is restored from the history that
     was current at that time.
     """
 
-    def __init__(self, manifests: Iterable[BackupManifest], store: BackupStore, group: int) -> None:
+    def __init__(
+        self, manifests: Iterable[BackupManifest], store: BackupStore, group: ShardSelector
+    ) -> None:
         """Index the given manifests, which must be those of one cluster, oldest first."""
         self._store, self._group = store, group
         self.manifests = [each for each in manifests if each.shard(group)]
+        newest = self.manifests[-1].shard(group) if self.manifests else None
+        self._name = f"shard {newest.group if newest else group}"
         # A later backup never belongs to an earlier history, whatever its manifest records.
         self._histories = list(accumulate((each.history(group) for each in self.manifests), max))
 
@@ -41,7 +45,7 @@ class BaseBackups:
         Raises NotArchivedError if there is none.
         """
         candidates = [each for each in self.manifests if not backup or each.id == backup]
-        message = f"there is no backup {backup}".rstrip() + f" of shard {self._group}"
+        message = f"there is no backup {backup}".rstrip() + f" of {self._name}"
         if at_ms is not None:
             message += " from before that time"
             if not backup:
@@ -64,7 +68,7 @@ class BaseBackups:
         earlier = [each for each in self._histories if each < history]
         if not earlier:
             raise NotArchivedError(
-                f"there is no backup of shard {self._group} from before it lost its majority",
+                f"there is no backup of {self._name} from before it lost its majority",
                 "list the backups: mailraft backup list",
             )
         return self._filter_by_history(earlier[-1])[-1]
@@ -82,8 +86,7 @@ class BaseBackups:
         until = format_time(max(log.until_ms, clock_ms))
         reason = f" ({log.stop_reason})" if log.stop_reason else ""
         return NotArchivedError(
-            f"shard {self._group} is archived only until {until}, which is before that "
-            f"time{reason}",
+            f"shard {log.group} is archived only until {until}, which is before that time{reason}",
             self._suggest_time(at_ms) or "see how far the log is archived: mailraft backup list",
         )
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
+from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1.record_pb2 import MessageRecord
 from mailraft.node.admin.packs import MOVED_MESSAGES_MAX
@@ -75,8 +76,13 @@ class ColdMessageMover:
         pending = self._pending.pop(group)
         if not pending.count:
             return
+        # The new cluster grows quickly, so the shard may have been split in the meantime.
+        await self._client.nodes.refresh_map()
+        by_shard = defaultdict[int, dict[str, list[int]]](dict)
+        for name, numbers in pending.messages.items():
+            by_shard[find_shard(self._client.nodes.map, name)][name] = numbers
         try:
-            moved = await self._client.move_messages(group, pending.messages)
+            moved = sum([await self._client.move_messages(*each) for each in by_shard.items()])
         except errors.MailraftError as error:
             raise ColdMoveError(
                 f"cannot move restored messages to cold storage: {error}",

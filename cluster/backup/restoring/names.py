@@ -34,7 +34,7 @@ class SavedNames:
         """Remember the names of a shard, whose files are removed before the next one is read."""
         view = shard.view
         for name, _ in queries.scan_account_names(view, ""):
-            if deleted_ms := queries.deletion_time_ms(view, name):
+            if shard.owns(name) and (deleted_ms := queries.deletion_time_ms(view, name)):
                 self._deleted_ms[name] = deleted_ms
         for name in iter_account_ids(shard):
             account = to_account(name, queries.get_account(view, name))
@@ -47,6 +47,7 @@ class SavedNames:
                 name, is_account=False, targets=tuple(each.targets), targets_set_ms=each.created_ms
             )
             for _, name, each in logins.scan_aliases(view, b"")
+            if shard.owns(name)
         )
 
     async def restore(self, client: AsyncClient) -> list[str]:

@@ -2,6 +2,7 @@
 
 A body keeps its log position for life, so a backup of any age can supply it, and only the chunks
 that cover the wanted positions are read. The leader verifies each copy before it stores it.
+The bodies that a shard has inherited in a split may be in the backups or the log of an ancestor.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBacku
 from mailraft.cluster.backup.format.manifest import BackupChunk, list_backups
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.pack_client import PackClient
+from mailraft.cluster.backup.shard_map import iter_ancestors
 from mailraft.internal.v1 import pack_service_pb2 as pb
 from mailraft.node.admin.packs import RESTORED_BODIES_MAX
 from mailraft.node.cold.batches import split_batches
@@ -83,11 +85,18 @@ class _BodyRestorer:
     store: BackupStore
     wanted: set[Position]
     notes: list[str]
+    # The shard and its ancestors, each with the last index at which its log is that of the shard.
+    _lineage: dict[int, int] = field(init=False)
+
+    def __post_init__(self) -> None:
+        ancestors = dict(iter_ancestors(self.client.nodes.map, self.group))
+        self._lineage = {self.group: keys.INDEX_END, **ancestors}
 
     async def run(self, cluster_id: str) -> None:
         store, seen = self.store, set[str]()
         for manifest in reversed(await call_store(store, list_backups, store, cluster_id)):
-            shard, indexes = manifest.shard(self.group), sorted(index for index, _ in self.wanted)
+            shard = next(filter(None, map(manifest.shard, self._lineage)), None)
+            indexes = sorted(index for index, _ in self.wanted)
             for chunk in shard.body_chunks if shard is not None else ():
                 first = bisect_left(indexes, chunk.first_index)
                 is_needed = first < len(indexes) and indexes[first] <= chunk.last_index
@@ -114,8 +123,9 @@ class _BodyRestorer:
             return {
                 (entry.index, ordinal): stored
                 for shard in read_segment(self.store, name).shards
-                if shard.group == self.group
+                if shard.group in self._lineage
                 for entry in verify_entries(name, shard)
+                if entry.index <= self._lineage[shard.group]
                 for ordinal, stored in enumerate(entry.bodies)
             }
         except (DamagedBackupError, NotStoredError) as error:

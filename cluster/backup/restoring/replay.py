@@ -7,7 +7,7 @@ machine that the nodes run.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
@@ -16,9 +16,15 @@ import google_crc32c
 
 from mailraft.cluster.backup.format.chunks import iter_packs
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
+from mailraft.cluster.backup.format.manifest import (
+    BackupManifest,
+    ShardBackup,
+    ShardSelector,
+    SlotOwner,
+    list_backups,
+)
 from mailraft.cluster.backup.format.store import BackupStore
-from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
+from mailraft.cluster.backup.restoring.archived_log import ChildStartEntry, LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.cluster.backup.restoring.partial_base import PartialBase
 from mailraft.cluster.errors import ClusterError
@@ -26,7 +32,9 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import (
     AppendEntries,
     ApplyWrite,
+    CommitFork,
     Configuration,
+    Effects,
     Entry,
     EntryKind,
     InstallSnapshot,
@@ -47,6 +55,8 @@ from mailraft.node.engine.snapshot import (
 )
 from mailraft.node.engine.store import Store
 from mailraft.node.mailstore.machine import MailStateMachine
+from mailraft.node.mailstore.splits import ownership
+from mailraft.wire.slots import compute_slot
 
 # The temporary engine acts as a single node with the only replica.
 _NODE = 1
@@ -57,8 +67,18 @@ _SINGLE_VOTER = Configuration(1, (_REPLICA,))
 class RestoredShard:
     """A shard in a temporary engine, which can be read and advanced by applying log entries."""
 
-    def __init__(self, store: Store, group: int, partial: PartialBase | None = None) -> None:
+    def __init__(
+        self,
+        store: Store,
+        group: int,
+        partial: PartialBase | None = None,
+        assigned: Collection[int] = ownership.ALL_SLOTS,
+    ) -> None:
+        # The engine keeps the number of the base backup's shard when the log continues in a child.
         self._store, self.group = store, group
+        # After a forced recovery, the state may claim slots that the backup assigns to a child.
+        self.assigned = assigned
+        self._last_effects: Effects = ()
         self.partial = partial  # This is None if the whole base backup was loaded.
         self._machine = MailStateMachine()
 
@@ -77,6 +97,16 @@ class RestoredShard:
         """The applied index, term and digest. Live replicas have the same digest at that index."""
         return self._store.applied(self.group)
 
+    def collect_slots(self) -> set[int]:
+        """Return the slots that the shard owns in its current state."""
+        stored = ownership.read_slots(self.view)
+        return {each for each in self.assigned if each in stored}
+
+    def owns(self, name: str) -> bool:
+        """Return False if the rows of an account or an alias are stale copies from a split."""
+        slot = compute_slot(name)
+        return slot in self.assigned and slot in ownership.read_slots(self.view)
+
     def body(self, index: int, ordinal: int) -> bytes | None:
         """Return a stored body in its compressed form, or None if it is missing."""
         return self._store.body(self.group, index, ordinal)
@@ -87,13 +117,13 @@ class RestoredShard:
 
         Raises DamagedBackupError if an entry cannot be applied.
         """
-        view, clock_ms = self.view, self.clock_ms
+        clock_ms = self.clock_ms
         for original in entries:
             entry, clock_ms = truncate_entry(original, clock_ms, until_ms)
             if entry is None:
                 return True
             try:
-                effects = self._machine.apply(view, entry).effects
+                effects = self._last_effects = self._compute_effects(entry)
             except (ClusterError, DiskError, OSError):
                 raise  # Rows could not be loaded, which says nothing about the entry.
             except Exception as error:
@@ -112,12 +142,18 @@ class RestoredShard:
                 return True
         return False
 
+    def _compute_effects(self, entry: Entry) -> Effects:
+        if isinstance(entry, ChildStartEntry):
+            [commit] = [each for each in self._last_effects if isinstance(each, CommitFork)]
+            return commit.effects
+        return self._machine.apply(self.view, entry).effects
+
 
 @contextmanager
 def reconstruct_shard(
     store: BackupStore,
     cluster_id: str,
-    group: int,
+    group: ShardSelector,
     at_ms: int | None,
     *,
     backup: str = "",
@@ -151,6 +187,10 @@ def reconstruct_shard(
             if settled or not log.is_doubtful:
                 if at_ms is not None and not reached and log.until_ms < at_ms:
                     raise bases.build_not_archived_error(at_ms, log, restored.clock_ms)
+                if isinstance(group, SlotOwner) and group.slot not in restored.collect_slots():
+                    raise DamagedBackupError(
+                        f"shard {log.group} was split, but the archive lacks the new shard"
+                    )
                 yield restored
                 return
         trust, settled = _reaches_next_backup(store, bases, base, group, scratch_directory), True
@@ -160,7 +200,7 @@ def _reaches_next_backup(
     store: BackupStore,
     bases: BaseBackups,
     base: BackupManifest,
-    group: int,
+    group: ShardSelector,
     scratch_directory: Path | None,
 ) -> bool:
     """Return whether replaying the log after `base` leads to the next backup, or True if
@@ -170,17 +210,18 @@ def _reaches_next_backup(
     if next_backup is None:
         return True
     with load_shard(store, base, group, scratch_directory=scratch_directory) as state:
-        return replay_and_compare(state, LogAfterBackup(store, base, group), next_backup)
+        return replay_and_compare(
+            state, LogAfterBackup(store, base, group), next_backup.shard(group)
+        )
 
 
 def replay_and_compare(
-    state: RestoredShard, log: Iterable[Entry], next_backup: BackupManifest
+    state: RestoredShard, log: Iterable[Entry], expected: ShardBackup | None
 ) -> bool:
     """Apply the log up to the index of the next backup, and return whether the digests match.
 
     Returns True if that index and term are not reached, because nothing can then be compared.
     """
-    expected = next_backup.shard(state.group)
     assert expected is not None, "the caller checked that the backup has this shard"
     state.apply(islice(log, max(0, expected.index - state.position[0])), None)
     index, term, digest = state.position
@@ -191,7 +232,7 @@ def replay_and_compare(
 def load_shard(
     store: BackupStore,
     base: BackupManifest,
-    group: int,
+    group: ShardSelector,
     *,
     on_demand: bool = False,
     scratch_directory: Path | None = None,
@@ -206,16 +247,18 @@ def load_shard(
     """
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
+    slots = base.collect_slots(shard.group)
     with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=scratch_directory) as name:
         engine = Store.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
         try:
             if on_demand:
                 row = encode_row(keys.SHARD_RECORD, encode_applied(_get_applied(shard)))
                 _install(engine, shard, [build_pack(0, STATE_FAMILY, 1, row)], on_pack)
-                yield RestoredShard(engine, group, PartialBase(engine, store, shard, on_progress))
+                partial = PartialBase(engine, store, shard, on_progress)
+                yield RestoredShard(engine, shard.group, partial, slots)
             else:
                 _install(engine, shard, iter_packs(store, shard, on_progress), on_pack)
-                yield RestoredShard(engine, group)
+                yield RestoredShard(engine, shard.group, assigned=slots)
         finally:
             engine.close()
 
@@ -263,9 +306,12 @@ def truncate_entry(entry: Entry, clock_ms: int, until_ms: int | None) -> tuple[E
     batch = command_pb2.CommandBatch.FromString(entry.payload)
     for number, command in enumerate(batch.commands):
         if max(clock_ms, command.time_ms) > until_ms:
-            if not number:
+            # The steps of a split run after all other commands of their entry.
+            kept = [each for each in batch.commands[:number] if not each.HasField("split")]
+            if not kept:
                 return None, clock_ms
-            del batch.commands[number:]
+            del batch.commands[:]
+            batch.commands.extend(kept)
             payload = batch.SerializeToString(deterministic=True)
             return Entry(entry.index, entry.term, entry.kind, payload, entry.bodies), clock_ms
         clock_ms = max(clock_ms, command.time_ms)

@@ -18,7 +18,7 @@ from mailraft.accounts.documents import PASSWORDS, Operation, Treatment
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
-from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
+from mailraft.cluster.backup.format.manifest import SlotOwner, list_backups, list_manifest_names
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import (
@@ -29,7 +29,6 @@ from mailraft.cluster.backup.restoring.account import (
 from mailraft.cluster.backup.restoring.account_writer import (
     AccountRestoreResult,
     RestoreTarget,
-    find_shard,
     preview_new_account,
     write_account,
 )
@@ -39,13 +38,15 @@ from mailraft.cluster.backup.restoring.logins import restore_logins
 from mailraft.cluster.backup.restoring.names import SavedNames
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
+from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common.concurrency import run_concurrently
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.services.convert import to_account, to_attribute_records
-from mailraft.v1 import account_pb2, admin_pb2, cluster_pb2
+from mailraft.v1 import account_pb2, admin_pb2
 from mailraft.wire import errors, limits
+from mailraft.wire.slots import SLOTS, compute_slot
 
 __all__ = [
     "AccountAbsentAtTimeError",
@@ -125,16 +126,15 @@ async def restore_account(
     # Reading the backup can take hours, and the mail that arrives meanwhile must be kept.
     with suppress(errors.AccountNotFoundError):
         start_state = await read_state(target.client, name)
-    # Slots never move between shards, so any map of that cluster identifies the shard.
-    newest = await call_store(store, _find_newest_backup, store, cluster_id)
-    saved_map = ParseDict(newest.cluster_map, cluster_pb2.ClusterMap())
-    group = find_shard(saved_map, account_id)
+    await call_store(store, _check_has_backup, store, cluster_id)
     reconstruction = reconstruct_shard(
         store,
         cluster_id,
-        group,
+        SlotOwner(compute_slot(account_id)),
         at_ms,
-        before_history=_get_current_history(target, cluster_id, group) if before_recovery else 0,
+        before_history=_get_current_history(target, cluster_id, account_id)
+        if before_recovery
+        else 0,
         on_demand=True,
         scratch_directory=scratch_directory,
         on_progress=on_progress,
@@ -208,18 +208,22 @@ async def restore_cluster(
         target = replace(target, cold=ColdMessageMover(PackClient(target.nodes), cold_pack_bytes))
     totals, names = ClusterRestoreResult(), SavedNames()
     policy = CopyPolicy(operation=Operation.RESTORE, keep=True, stay_deleted=True, requeue=requeue)
-    newest = await call_store(store, _find_newest_backup, store, cluster_id)
-    for group in [shard.group for shard in newest.shards]:
+    await call_store(store, _check_has_backup, store, cluster_id)
+    # Only the replay shows which shards existed at that time, and which slots each of them owned.
+    remaining = set(range(SLOTS))
+    while remaining:
         reconstruction = reconstruct_shard(
             store,
             cluster_id,
-            group,
+            SlotOwner(min(remaining)),
             at_ms,
             backup=backup,
             scratch_directory=scratch_directory,
             on_progress=on_progress,
         )
         async with enter_store(store, reconstruction) as shard:
+            shard.assigned = shard.collect_slots() & remaining
+            remaining.difference_update(shard.assigned)
             await _restore_shard(
                 target, shard, policy, totals, dry_run=dry_run, on_progress=on_progress
             )
@@ -378,7 +382,7 @@ async def _create(
         last_uid_validity=record.last_uid_validity,
         request_id=request_ids.next(),
     )
-    await target.nodes.create_restored(find_shard(target.map, name), request)
+    await target.nodes.create_restored(request)
     return await target.client.get_account(name, consistency=Consistency.LINEARIZABLE)
 
 
@@ -388,13 +392,14 @@ async def _mark_logins_restored(client: AsyncClient, name: str) -> None:
     )
 
 
-def _get_current_history(target: RestoreTarget, cluster_id: str, group: int) -> int:
-    """Return the shard's current history number, which counts its forced recoveries.
+def _get_current_history(target: RestoreTarget, cluster_id: str, account_id: str) -> int:
+    """Return the history number of an account's shard, which counts its forced recoveries.
 
     Raises ClusterError if the target is another cluster or the shard never had a forced recovery.
     """
     if target.map.cluster_id != cluster_id:
         raise ClusterError("the backup is from another cluster", "specify a time with --at instead")
+    group = find_shard(target.map, account_id)
     shard = next(each for each in target.map.shards if each.id == group)
     history = count_forced_recoveries(shard.configuration_version)
     if not history:
@@ -404,8 +409,6 @@ def _get_current_history(target: RestoreTarget, cluster_id: str, group: int) -> 
     return history
 
 
-def _find_newest_backup(store: BackupStore, cluster_id: str) -> BackupManifest:
-    manifests = list_backups(store, cluster_id)
-    if not manifests:
+def _check_has_backup(store: BackupStore, cluster_id: str) -> None:
+    if not list_manifest_names(store, cluster_id):
         raise NotArchivedError(f"no backup of cluster {cluster_id}", "see: mailraft backup list")
-    return manifests[-1]

@@ -114,7 +114,7 @@ async def create(
             return
         backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
         manifest = await _take_backup(session, nodes, backup_store, full, rate, skip_lost_bodies)
-    session.print_result(_format_summary(manifest, len(nodes.groups)), _to_json(manifest))
+    session.print_result(_format_summary(manifest), _to_json(manifest))
 
 
 @app.command()
@@ -169,7 +169,7 @@ async def stream(
     ) as nodes:
 
         def print_backup(manifest: BackupManifest, reason: str) -> None:
-            line = f"{_format_summary(manifest, len(nodes.groups))}: {reason}"
+            line = f"{_format_summary(manifest)}: {reason}"
             session.print_result(line, {**_to_json(manifest), "why": reason})
 
         archiver = LogArchiver(
@@ -397,12 +397,13 @@ def _print_archive_progress(session: CommandSession, report: ArchiveProgress) ->
     session.print_result(line, {**asdict(report), "behind_s": behind_s, "failed": failed})
 
 
-def _format_summary(manifest: BackupManifest, shards: int) -> str:
+def _format_summary(manifest: BackupManifest) -> str:
     from mailraft.cluster.cli.describe import format_size
 
+    shards = len(manifest.shards)  # A backup that lacks a shard is never completed.
     elapsed_s = (manifest.ended_ms - manifest.began_ms) / 1000
     return (
-        f"backup {manifest.id} shards={len(manifest.shards)}/{shards} "
+        f"backup {manifest.id} shards={shards}/{shards} "
         f"bytes={format_size(manifest.size_bytes)} new={format_size(manifest.new_bytes)} in "
         f"{elapsed_s:.1f} s"
     )

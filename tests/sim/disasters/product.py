@@ -46,7 +46,7 @@ def without_pauses() -> Iterator[None]:
         # Retries until a real deadline would make a history depend on the speed of the machine.
         patches.enter_context(mock.patch.object(node_client, "RETRY_S_MAX", -1.0))
         patches.enter_context(
-            mock.patch.object(PackClient, "_get_stub", lambda self, n: self._nodes._get_stub(n))
+            mock.patch.object(PackClient, "_get_stub", lambda self, n: self.nodes._get_stub(n))
         )
         for module in (create, node_client):
             patches.enter_context(mock.patch.object(module, "RETRY_DELAY_S", 0.0))

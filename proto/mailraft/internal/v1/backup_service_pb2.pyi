@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from mailraft.internal.v1 import raft_pb2 as _raft_pb2
 from mailraft.internal.v1 import record_pb2 as _record_pb2
 from mailraft.internal.v1 import snapshot_pb2 as _snapshot_pb2
+from mailraft.v1 import cluster_pb2 as _cluster_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -29,6 +30,7 @@ class ReadShardRequest(_message.Message):
     BODIES_ABOVE_FIELD_NUMBER: _builtins.int
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     SKIP_LOST_BODIES_FIELD_NUMBER: _builtins.int
+    FOLLOWS_SPLITS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     bodies_above: _builtins.int
     """The bodies of log entries up to and including this index are not sent."""
@@ -36,6 +38,10 @@ class ReadShardRequest(_message.Message):
     """The transfer rate, which is capped at the node's limit. 0 means the node's limit."""
     skip_lost_bodies: _builtins.bool
     """Omits the cold bodies of missing or damaged packs, instead of failing with DATA_LOSS."""
+    follows_splits: _builtins.bool
+    """The caller reads the children of a shard too. Without this, a shard that was part of a split
+    fails with JOB_CONFLICT, because the backup could lack accounts or have them twice.
+    """
     def __init__(
         self,
         *,
@@ -43,10 +49,11 @@ class ReadShardRequest(_message.Message):
         bodies_above: _builtins.int = ...,
         bytes_per_s: _builtins.int = ...,
         skip_lost_bodies: _builtins.bool = ...,
+        follows_splits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies_above", b"bodies_above", "bytes_per_s", b"bytes_per_s", "group", b"group", "skip_lost_bodies", b"skip_lost_bodies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bodies_above", b"bodies_above", "bytes_per_s", b"bytes_per_s", "follows_splits", b"follows_splits", "group", b"group", "skip_lost_bodies", b"skip_lost_bodies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -93,6 +100,7 @@ class ReadShardBegin(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
     CONFIGURATION_VERSION_FIELD_NUMBER: _builtins.int
+    LAST_SLOT_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The index and term of the last log entry that the snapshot includes."""
     term: _builtins.int
@@ -105,6 +113,8 @@ class ReadShardBegin(_message.Message):
     (docs/decisions/0020), and thereby identifies the history to which the snapshot belongs. 0 if
     the node's release does not report it.
     """
+    last_slot: _builtins.int
+    """The shard has given all slots above this one to its children. Absent before release 0.6.0."""
     def __init__(
         self,
         *,
@@ -113,12 +123,15 @@ class ReadShardBegin(_message.Message):
         digest: _builtins.bytes = ...,
         time_ms: _builtins.int = ...,
         configuration_version: _builtins.int = ...,
+        last_slot: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_slot", b"_last_slot", "last_slot", b"last_slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration_version", b"configuration_version", "digest", b"digest", "index", b"index", "term", b"term", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_slot", b"_last_slot", "configuration_version", b"configuration_version", "digest", b"digest", "index", b"index", "last_slot", b"last_slot", "term", b"term", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__last_slot: _TypeAlias = _typing.Literal["last_slot"]  # noqa: Y015
+    _WhichOneofArgType__last_slot: _TypeAlias = _typing.Literal["_last_slot", b"_last_slot"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_slot) -> _WhichOneofReturnType__last_slot | None: ...
 
 Global___ReadShardBegin: _TypeAlias = ReadShardBegin  # noqa: Y015
 
@@ -129,20 +142,24 @@ class ReadLogRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     AFTER_INDEX_FIELD_NUMBER: _builtins.int
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    FOLLOWS_SPLITS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     after_index: _builtins.int
     """Only entries after this index are sent."""
     bytes_per_s: _builtins.int
+    follows_splits: _builtins.bool
+    """See ReadShardRequest."""
     def __init__(
         self,
         *,
         group: _builtins.int = ...,
         after_index: _builtins.int = ...,
         bytes_per_s: _builtins.int = ...,
+        follows_splits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "bytes_per_s", b"bytes_per_s", "group", b"group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "bytes_per_s", b"bytes_per_s", "follows_splits", b"follows_splits", "group", b"group"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -162,6 +179,7 @@ class ReadLogResponse(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
     CONFIGURATION_VERSION_FIELD_NUMBER: _builtins.int
+    LAST_SLOT_FIELD_NUMBER: _builtins.int
     complete: _builtins.bool
     time_ms: _builtins.int
     """Set with `complete`: the node's wall-clock time before it read the log. Every write that was
@@ -175,6 +193,8 @@ class ReadLogResponse(_message.Message):
     """Set with `complete`; see ReadShardBegin. If it identifies a different history than the one to
     which `after_index` belongs, the entries that were sent do not continue that history.
     """
+    last_slot: _builtins.int
+    """Set with `applied_index`, and valid at that index; see ReadShardBegin."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_raft_pb2.LogEntry]: ...
     def __init__(
@@ -186,12 +206,15 @@ class ReadLogResponse(_message.Message):
         applied_index: _builtins.int = ...,
         gap: _builtins.bool = ...,
         configuration_version: _builtins.int = ...,
+        last_slot: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_slot", b"_last_slot", "last_slot", b"last_slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "complete", b"complete", "configuration_version", b"configuration_version", "entries", b"entries", "gap", b"gap", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_slot", b"_last_slot", "applied_index", b"applied_index", "complete", b"complete", "configuration_version", b"configuration_version", "entries", b"entries", "gap", b"gap", "last_slot", b"last_slot", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__last_slot: _TypeAlias = _typing.Literal["last_slot"]  # noqa: Y015
+    _WhichOneofArgType__last_slot: _TypeAlias = _typing.Literal["_last_slot", b"_last_slot"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_slot) -> _WhichOneofReturnType__last_slot | None: ...
 
 Global___ReadLogResponse: _TypeAlias = ReadLogResponse  # noqa: Y015
 
@@ -411,6 +434,7 @@ class ShardLog(_message.Message):
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     CONFIGURATION_VERSION_FIELD_NUMBER: _builtins.int
     TIME_MS_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     last_index: _builtins.int
     """The index of the last entry that is archived in this segment or an earlier one."""
@@ -425,6 +449,12 @@ class ShardLog(_message.Message):
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_raft_pb2.LogEntry]:
         """Consecutive log entries in order."""
 
+    @_builtins.property
+    def origin(self) -> _cluster_pb2.ShardOrigin:
+        """Set if a split created the shard. A child is in the segment that has its parent's commit, and
+        in all later ones.
+        """
+
     def __init__(
         self,
         *,
@@ -433,10 +463,11 @@ class ShardLog(_message.Message):
         last_index: _builtins.int = ...,
         configuration_version: _builtins.int = ...,
         time_ms: _builtins.int = ...,
+        origin: _cluster_pb2.ShardOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration_version", b"configuration_version", "entries", b"entries", "group", b"group", "last_index", b"last_index", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration_version", b"configuration_version", "entries", b"entries", "group", b"group", "last_index", b"last_index", "origin", b"origin", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

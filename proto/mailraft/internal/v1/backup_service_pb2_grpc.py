@@ -90,7 +90,8 @@ class BackupServiceServicer:
 
     def ReadContents(self, request, context):
         """Streams the content hash of every message that an account has now, in order of message number,
-        without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
+        without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
+        STALE_ROUTE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

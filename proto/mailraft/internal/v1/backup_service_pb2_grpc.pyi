@@ -49,7 +49,8 @@ class BackupServiceStub:
     """
     ReadContents: _grpc.UnaryStreamMultiCallable[_backup_service_pb2.ReadContentsRequest, _backup_service_pb2.ReadContentsResponse]
     """Streams the content hash of every message that an account has now, in order of message number,
-    without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
+    without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
+    STALE_ROUTE.
     """
     RenewStoreToken: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]
     """Reports whether the node knows the token of a backup store, and records the next one in its
@@ -82,7 +83,8 @@ class BackupServiceAsyncStub(BackupServiceStub):
     """
     ReadContents: _aio.UnaryStreamMultiCallable[_backup_service_pb2.ReadContentsRequest, _backup_service_pb2.ReadContentsResponse]  # type: ignore[assignment]
     """Streams the content hash of every message that an account has now, in order of message number,
-    without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
+    without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
+    STALE_ROUTE.
     """
     RenewStoreToken: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]  # type: ignore[assignment]
     """Reports whether the node knows the token of a backup store, and records the next one in its
@@ -130,7 +132,8 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_backup_service_pb2.ReadContentsResponse], _abc.AsyncIterator[_backup_service_pb2.ReadContentsResponse]]:
         """Streams the content hash of every message that an account has now, in order of message number,
-        without reading the bodies. Errors: the same as for ReadShard, and ACCOUNT_NOT_FOUND.
+        without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
+        STALE_ROUTE.
         """
 
     @_abc_1.abstractmethod

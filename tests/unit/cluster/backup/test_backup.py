@@ -115,7 +115,7 @@ def test_any_flipped_bit_in_a_backup_file_is_detected() -> None:
 
 def test_a_newer_format_is_distinguished_from_damage() -> None:
     """A file in a newer format raises NewerBackupError, because its remedy differs from damage."""
-    sealed = seal(BackupFileKind.HEAD, b"{}").replace(b"mailraft-backup 1 ", b"mailraft-backup 2 ")
+    sealed = seal(BackupFileKind.HEAD, b"{}").replace(b"mailraft-backup 1 ", b"mailraft-backup 3 ")
     with pytest.raises(NewerBackupError):
         unseal(BackupFileKind.HEAD, "it", sealed)
 

@@ -1,0 +1,29 @@
+"""Finds the shards of accounts, and the ancestors of shards, in a cluster map."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from mailraft.v1 import cluster_pb2
+from mailraft.wire.slots import compute_slot
+
+
+def find_shard(cluster_map: cluster_pb2.ClusterMap, account_id: str) -> int:
+    """Return the shard that stores an account."""
+    slot = compute_slot(account_id)
+    parts = cluster_map.slots
+    return next(each.shard for each in parts if each.first_slot <= slot <= each.last_slot)
+
+
+def collect_origins(cluster_map: cluster_pb2.ClusterMap) -> dict[int, cluster_pb2.ShardOrigin]:
+    """Return the origin of each shard that a split has created, oldest first."""
+    children = [each for each in cluster_map.shards if each.HasField("origin")]
+    return {each.id: each.origin for each in sorted(children, key=lambda each: each.id)}
+
+
+def iter_ancestors(cluster_map: cluster_pb2.ClusterMap, group: int) -> Iterator[tuple[int, int]]:
+    """Yield the ancestors of a shard, parent first, each with the last log index that it shares."""
+    origins = collect_origins(cluster_map)
+    while (origin := origins.pop(group, None)) is not None:
+        group = origin.parent_shard
+        yield group, origin.split_index

@@ -1,0 +1,274 @@
+"""Backups of shards that split are compared with a model. BACKUP_SPLIT_SEEDS adds histories."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from functools import partial
+
+import pytest
+
+from backed_up_shard import CLUSTER
+from mailraft.cluster.backup import layout
+from mailraft.cluster.backup.create import create
+from mailraft.cluster.backup.format import envelope
+from mailraft.cluster.backup.format.archive import read_head
+from mailraft.cluster.backup.format.manifest import SlotOwner, list_backups
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.prune import prune
+from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
+from mailraft.cluster.backup.restoring.replay import reconstruct_shard
+from mailraft.cluster.backup.stream import BEGIN, FORCED, LogArchiver
+from mailraft.cluster.backup.verify import verify
+from mailraft.internal.v1 import command_pb2
+from mailraft.node.engine import keys
+from mailraft.wire import errors
+from mailraft.wire.slots import SLOTS, compute_slot
+from splitting import MIDDLE, choose_names
+from splitting_shards import SplittingNodes, SplittingShards
+
+NAMES = sorted(
+    choose_names(4, range(1, MIDDLE)) + choose_names(4, range(MIDDLE + 1, SLOTS)), key=compute_slot
+)
+LOW, HIGH = NAMES[0], NAMES[-1]
+
+
+class Site(SplittingShards):
+    """Shards with a backup store, and with one message in each account."""
+
+    def __init__(self, directory):
+        super().__init__(directory / "node")
+        self.store, self.reasons = DirectoryStore(directory / "store", create=True), []
+        self.nodes = SplittingNodes(self)
+        for name in NAMES * 2:
+            self.write(name)
+
+    async def start_stream(self):
+        stream = LogArchiver(
+            self.nodes,
+            self.store,
+            partial(create, self.nodes, self.store, is_log_archived=True),
+            on_backup=lambda _, reason: self.reasons.append(reason),
+            segment_s=0,
+        )
+        await stream.begin()
+        return stream
+
+    def read_archived_ms(self):
+        return min(each.time_ms for each in read_head(self.store, CLUSTER).values())
+
+    def restore(self, at_ms=None):
+        """Return the messages of all accounts, and assert that each is in only one shard."""
+        found, remaining = {}, set(range(SLOTS))
+        while remaining:
+            with reconstruct_shard(self.store, CLUSTER, SlotOwner(min(remaining)), at_ms) as shard:
+                remaining -= shard.collect_slots()
+                for name in iter_account_ids(shard):
+                    assert name not in found
+                    found[name] = read_messages(shard, name)
+        return found
+
+    def restore_one(self, name, at_ms=None, **options):
+        owner = SlotOwner(compute_slot(name))
+        with reconstruct_shard(self.store, CLUSTER, owner, at_ms, on_demand=True, **options) as s:
+            return read_messages(s, name)
+
+
+def read_messages(shard, name):
+    """Return the messages of an account, or None if the shard does not have it."""
+    if (account := read_account(shard, name)) is None:
+        return None
+    account.load()
+    return [account.read_raw(each) for each in account.messages]
+
+
+def advance(split, phase):
+    """Continue a split until it has completed a phase."""
+    assert phase in split
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    """Yield a site whose clock advances by one millisecond with each command."""
+    created = Site(tmp_path)
+    monkeypatch.setattr(time, "time_ns", lambda: created.now_ms * 1_000_000)
+    monkeypatch.setattr(layout, "MAP_DELAY_S", 0)
+    yield created
+    created.engine.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("BACKUP_SPLIT_SEEDS", "2"))))
+async def test_every_archived_time_is_restored(site, seed):
+    """Writes and splits continue between all calls of backups and of a stream that restarts."""
+    rng = random.Random(seed)
+    site.store.is_remote = bool(seed % 2)  # A restore then searches for its first segment.
+    stream, first_ms = await site.start_stream(), site.now_ms
+    phases = (
+        each for name in rng.sample(NAMES, 4) for each in site.split(compute_slot(name), name)
+    )
+
+    def change():
+        site.write(rng.choice(NAMES), delete=rng.random() < 0.15)
+        if rng.random() < 0.4:
+            next(phases, None)
+
+    site.nodes.before_call = change
+    for _ in range(12):
+        if rng.random() < 0.15:
+            await create(site.nodes, site.store)
+        if rng.random() < 0.2:
+            stream = await site.start_stream()
+        site.nodes.unreachable = {each for each in range(6) if rng.random() < 0.2}
+        await stream.step()
+        site.nodes.unreachable = set()
+        name, at_ms = rng.choice(NAMES), site.read_archived_ms()
+        assert site.restore_one(name, at_ms) == site.history[at_ms].get(name)
+    list(phases)
+    site.nodes.before_call = lambda: None
+    await stream.step()
+    stream.flush(force_head=True)
+    assert (site.reasons, site.read_archived_ms()) == ([BEGIN], site.now_ms)
+    split_ms = rng.choice(site.map.shards[1:]).origin.split_time_ms
+    for at_ms in (split_ms - 1, split_ms, rng.randrange(first_ms, site.now_ms)):
+        assert site.restore(at_ms) == site.history[at_ms]
+    await create(site.nodes, site.store)
+    assert verify(site.store, CLUSTER).problems == []
+    prune(site.store, CLUSTER, 2)
+    at_ms = rng.randint(list_backups(site.store, CLUSTER)[0].ended_ms, site.now_ms)
+    assert site.restore(at_ms) == site.history[at_ms]
+
+
+@pytest.mark.parametrize("phase", ["copying", "committed", "published", "pruning"])
+async def test_a_backup_has_each_account_once_in_every_phase(site, phase):
+    """The split starts after the map was fetched, and the child reuses its parent's bodies."""
+    first, split = await create(site.nodes, site.store), site.split(MIDDLE)
+    steps = [lambda: None, partial(advance, split, phase)]
+    site.nodes.before_call = lambda: steps.pop(0)() if steps else next(split, None)
+    backup = await create(site.nodes, site.store)
+    assert sum(each.accounts for each in backup.shards) == len(NAMES)
+    assert sum(each.messages for each in backup.shards) == len(NAMES)
+    assert {each.body_chunks for each in backup.shards} == {first.shards[0].body_chunks}
+    prune(site.store, CLUSTER, 1)
+    assert site.restore() == site.model
+
+
+async def test_a_backup_omits_a_child_that_appears_after_the_read(site):
+    """The saved map gives the child's slots to the parent, whose backup has them."""
+    split = site.split(MIDDLE)
+
+    def split_now(_size_bytes):
+        list(split)
+        site.nodes.map = site.map
+
+    await create(site.nodes, site.store, on_progress=split_now)
+    assert site.restore() == site.model
+    assert verify(site.store, CLUSTER).problems == []
+
+
+async def test_a_rename_into_a_new_child_is_followed(site):
+    """The shard that is read again has been split since its first read."""
+    site.write(NAMES[3], delete=True)
+    list(site.split(MIDDLE))
+
+    def rename():
+        list(site.split(compute_slot(NAMES[3])))
+        site.write(NAMES[3])
+        action = {"account_id": HIGH, "force": True, "alias_target": NAMES[3]}
+        site.execute(2, command_pb2.Command(delete_account=action))
+        del site.model[HIGH]
+
+    steps = [lambda: None, lambda: None, rename]
+    site.nodes.before_call = lambda: steps and steps.pop(0)()
+    await create(site.nodes, site.store)
+    assert site.restore() == site.model
+
+
+async def test_the_archive_is_not_complete_without_the_child(site):
+    """Neither a child that is missing from the map nor one that cannot be read is passed over."""
+    stream, before_ms, split = await site.start_stream(), site.now_ms, site.split(MIDDLE, HIGH)
+    advance(split, "committed")
+    split_ms = site.now_ms
+    await stream.step()
+    assert site.read_archived_ms() == before_ms
+    with pytest.raises(errors.UnavailableError, match="does not have the new shard"):
+        await create(site.nodes, site.store)
+    advance(split, "published")
+    site.write(HIGH, delete=True)
+    site.nodes.unreachable = {2}
+    await stream.step()
+    assert site.read_archived_ms() == before_ms
+    with pytest.raises(NotArchivedError, match="shard 2 is archived only"):
+        site.restore_one(HIGH, site.now_ms)
+    site.nodes.unreachable = set()
+    await stream.step()
+    for at_ms in (split_ms - 1, site.now_ms):
+        assert site.restore(at_ms) == site.history[at_ms]
+
+
+@pytest.mark.parametrize(("group", "name"), [(1, LOW), (2, HIGH)])
+async def test_both_histories_of_a_forced_side_are_restored(site, group, name):
+    """The earlier history of the child has no base backup of its own."""
+    stream = await site.start_stream()
+    advance(site.split(MIDDLE), "published")
+    site.write(name)
+    await stream.step()
+    before_ms = site.now_ms
+    site.force(group)
+    if group == 1:  # The survivor has lost the commit, and claims the child's slots again.
+        site.delete_unlogged(1, keys.SPLIT)
+    site.write(HIGH, delete=True)
+    await stream.step()
+    assert site.restore() == site.model
+    if group == 1:
+        step = {"child": 2, "commit": {"recorded_split_slot": MIDDLE}}
+        site.execute(1, command_pb2.Command(split=step))
+    site.write(name)
+    await stream.step()
+    assert site.reasons == [BEGIN, FORCED]
+    assert site.restore_one(name, before_history=1) == site.history[before_ms][name]
+    for at_ms in (before_ms, site.now_ms):
+        assert site.restore(at_ms) == site.history[at_ms]
+    assert verify(site.store, CLUSTER).problems == []
+
+
+async def test_a_child_continues_the_history_of_a_forced_parent(site):
+    """The recovery before the split is not mistaken for one of the child."""
+    site.force(1)
+    stream = await site.start_stream()
+    list(site.split(MIDDLE))
+    site.write(HIGH)
+    await stream.step()
+    assert (site.reasons, site.restore(site.now_ms)) == ([BEGIN], site.model)
+
+
+async def test_verify_replays_a_grandchild_from_the_first_shard(site):
+    """A change that is not in its log is reported."""
+    stream = await site.start_stream()
+    list(site.split(MIDDLE))
+    list(site.split(compute_slot(HIGH)))
+    site.delete_unlogged(3, keys.SHARD_CLOCK)
+    await stream.step()
+    await create(site.nodes, site.store)
+    [problem] = verify(site.store, CLUSTER).problems
+    assert "the log of shard 3 does not lead to the next backup" in problem
+
+
+async def test_earlier_releases_reject_only_the_files_that_follow_a_split(site, monkeypatch):
+    """They can still restore the times before it."""
+    stream, before_ms = await site.start_stream(), site.now_ms
+    site.write(LOW)
+    await stream.step()
+    list(site.split(MIDDLE))
+    await stream.step()
+    with monkeypatch.context() as patches:
+        patches.setattr(envelope, "SPLIT_FORMAT", envelope.FORMAT)
+        assert site.restore(before_ms) == site.history[before_ms]
+        with pytest.raises(envelope.NewerBackupError):
+            site.restore()
+    await create(site.nodes, site.store)
+    monkeypatch.setattr(envelope, "SPLIT_FORMAT", envelope.FORMAT)
+    with pytest.raises(envelope.NewerBackupError):
+        prune(site.store, CLUSTER, 1)
