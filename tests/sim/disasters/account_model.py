@@ -114,6 +114,9 @@ class LiveShard:
         self._store, self.group = store, group
         self.view = store.view(group)
 
+    def owns(self, _name: str) -> bool:
+        return True  # The simulated shard is never split.
+
     def body(self, index: int, ordinal: int) -> bytes | None:
         return self._store.body(self.group, index, ordinal)
 
