@@ -1,0 +1,1 @@
+"""Benchmarks of a cluster that grows: many accounts, large shards and many shards."""

@@ -1,0 +1,151 @@
+"""Steady LMTP, IMAP and gRPC traffic that records its stalls, and checks all mail afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import itertools
+import random
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, closing
+
+from bench.compare.mail_protocols import ImapConnection, LmtpConnection
+from bench.logins import create_login
+from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
+from mailraft.cluster.local.cluster import LocalCluster
+from mailraft.cluster.ops.operator import AdminClient
+
+DEADLINE_S, PAUSE_S = 60.0, 0.1
+READERS = tuple(f"reader{number}" for number in range(4))
+# This is the size of a message with a typical attachment. Such messages hold most bytes of a store.
+ATTACHMENT_BYTES = 512 * 1024
+CHECK_TASKS = 16
+
+
+def get_account_name(number: int) -> str:
+    return f"user{number}"
+
+
+async def run_tasks(
+    count: int, items: Iterable[str], work: Callable[[str], Awaitable[object]]
+) -> None:
+    """Call `work` for each item, with `count` calls at a time."""
+    remaining = iter(items)
+
+    async def run() -> None:
+        for item in remaining:
+            await work(item)
+
+    await asyncio.gather(*(run() for _ in range(count)))
+
+
+class SteadyLoad:
+    """The traffic of one run. Stalls are recorded under the current value of `phase`."""
+
+    def __init__(self, cluster: LocalCluster, mail: AsyncClient, operator: AdminClient) -> None:
+        self._cluster, self._mail, self._operator = cluster, mail, operator
+        self.phase, self.accounts, self.stored_bytes = "", 0, 0
+        self.write_s: dict[str, float] = defaultdict(float)
+        self.loop_lag_ms: dict[str, int] = defaultdict(int)
+        self.disk_bytes: dict[str, int] = defaultdict(int)  # The peak of the fullest node.
+        self.counts: Counter[str] = Counter()
+        self._subjects: dict[str, set[str]] = defaultdict(set)  # The acknowledged mail.
+        self._numbers = itertools.count()
+        self._attachment = base64.encodebytes(random.randbytes(ATTACHMENT_BYTES * 3 // 4))
+
+    async def add_accounts(self, total: int) -> None:
+        names = map(get_account_name, range(self.accounts, total))
+        await run_tasks(32, names, self._mail.create_account)
+        self.accounts = max(total, self.accounts)
+
+    async def add_mail(self, total_bytes: int) -> None:
+        """Deliver messages with attachments to random accounts until this much mail is stored."""
+        count = (total_bytes - self.stored_bytes) // len(self._attachment) + 1
+        accounts = (self._choose_account() for _ in range(count))
+        await run_tasks(2, accounts, lambda each: self._deliver(each, self._attachment))
+
+    @asynccontextmanager
+    async def run(self) -> AsyncIterator[None]:
+        """Keep the traffic running during the block. At least one account must exist."""
+        for each in READERS:
+            await create_login(self._mail, each)
+        async with asyncio.TaskGroup() as group:
+            works = self._use_grpc, self._use_lmtp, self._use_imap, self._watch_nodes
+            tasks = [group.create_task(self._repeat(each)) for each in works]
+            yield
+            for task in tasks:
+                task.cancel()
+
+    async def check(self) -> None:
+        """Count the acknowledged messages that are lost or duplicated, and read each body."""
+
+        async def check_account(account: str) -> None:
+            found: Counter[str] = Counter()
+            async for message in self._mail.iter_messages(
+                account, view=MessageView.ENVELOPE, consistency=Consistency.LEASE
+            ):
+                await self._mail.fetch_body(account, message.id)  # This verifies its hash.
+                found[message.derived.envelope.subject] += 1
+            self.counts["lost"] += len(self._subjects[account] - found.keys())
+            self.counts["duplicated"] += found.total() - len(found)
+
+        await run_tasks(CHECK_TASKS, self._subjects, check_account)
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await work()
+            except (MailraftError, OSError, ValueError) as error:
+                print(f"  {work.__name__}: {error!r}", flush=True)
+                is_bounce = "LMTP: b'5" in str(error) or "NotFound" in type(error).__name__
+                self.counts["bounced" if is_bounce else "temporary failures"] += 1
+            await asyncio.sleep(PAUSE_S)
+
+    def _choose_account(self) -> str:
+        return get_account_name(random.randrange(self.accounts))
+
+    @asynccontextmanager
+    async def _record(self, account: str, body: bytes = b"") -> AsyncIterator[bytes]:
+        """Yield a new message, and record it if the block stores it."""
+        subject, start_s = str(next(self._numbers)), time.monotonic()
+        raw = b"Subject: %b\r\nContent-Type: image/png\r\n\r\n%b" % (subject.encode(), body)
+        yield raw
+        self._subjects[account].add(subject)
+        self.counts["acknowledged"] += 1
+        self.stored_bytes += len(raw)
+        self.write_s[self.phase] = max(self.write_s[self.phase], time.monotonic() - start_s)
+
+    async def _deliver(self, account: str, body: bytes = b"") -> None:
+        async with self._record(account, body) as raw:
+            (await self._mail.deliver(raw, to=[account])).raise_for_failures()
+
+    async def _use_grpc(self) -> None:
+        await self._deliver(self._choose_account())
+
+    async def _use_lmtp(self) -> None:
+        port, account = int(self._cluster.lmtp_address.rpartition(":")[2]), self._choose_account()
+        with closing(await LmtpConnection.open(port)) as lmtp:
+            async with self._record(account) as raw:
+                await lmtp.send(raw, [account.upper()])
+
+    async def _use_imap(self) -> None:
+        account = random.choice(READERS)
+        with closing(await ImapConnection.open(self._cluster.imap_address, account)) as imap:
+            for _ in range(50):
+                async with self._record(account) as raw:
+                    await imap.run_command("APPEND INBOX", raw)
+                _, bodies = await imap.run_command("UID FETCH * (BODY.PEEK[])")
+                self.counts["stale reads"] += bodies != [raw]
+                await asyncio.sleep(5 * PAUSE_S)
+
+    async def _watch_nodes(self) -> None:
+        for node in (await self._operator.status()).nodes:
+            self.loop_lag_ms[self.phase] = max(self.loop_lag_ms[self.phase], node.loop_lag_ms)
+            self.disk_bytes[self.phase] = max(self.disk_bytes[self.phase], node.disk_used_bytes)
+        await asyncio.sleep(2.0)
+
+    @property
+    def has_failed(self) -> bool:
+        return any(self.counts[each] for each in ("lost", "duplicated", "bounced", "stale reads"))
