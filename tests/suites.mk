@@ -100,6 +100,7 @@ quorum: $(VENV) ## every consistency level under faults, with a check of the rec
 .PHONY: backup
 backup: $(VENV) ## restore a destroyed cluster, and an account at 20 points in time
 	@$(PYTEST) tests/system/backup -s
+	@BACKUP_SPLIT_SEEDS=20 $(PYTEST) tests/unit/cluster/backup/test_split_model.py
 
 .PHONY: runbooks
 runbooks: $(VENV) ## follow each page of docs/runbooks on a cluster that has its fault

@@ -8,13 +8,14 @@ shard is local at a time. An interrupted restore requests the moves again when i
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import AccountSnapshot
-from mailraft.cluster.backup.shard_map import find_shard
+from mailraft.cluster.backup.shard_map import collect_origins, find_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1.record_pb2 import MessageRecord
 from mailraft.node.admin.packs import MOVED_MESSAGES_MAX
@@ -24,6 +25,9 @@ from mailraft.wire import errors, tokens
 # The leader splits a request that exceeds its pack size, and the remainder would be a tiny pack.
 # It may compress a body differently than the old cluster did, so a request leaves a margin.
 _FILL_RATIO = 0.95
+# A parent refuses moves until its split has finished, which takes at least a minute. For this long
+# after a split, a move is repeated. Each attempt includes the retries of the client.
+_SPLIT_S_MAX, _ATTEMPTS_MAX = 600.0, 20
 
 
 class ColdMoveError(ClusterError):
@@ -76,16 +80,27 @@ class ColdMessageMover:
         pending = self._pending.pop(group)
         if not pending.count:
             return
-        # The new cluster grows quickly, so the shard may have been split in the meantime.
+        for attempt in range(1, _ATTEMPTS_MAX + 1):
+            try:
+                await self._move_in_current_shards(pending.messages)
+                break
+            except errors.MailraftError as error:
+                if attempt == _ATTEMPTS_MAX or not (error.retryable and self._has_recent_split()):
+                    raise ColdMoveError(
+                        f"cannot move restored messages to cold storage: {error}",
+                        "run `mailraft cold check` and repeat the restore, or add --keep-local",
+                    ) from error
+
+    async def _move_in_current_shards(self, messages: Mapping[str, list[int]]) -> None:
+        # The new cluster grows quickly, so a shard may have been split since they were registered.
         await self._client.nodes.refresh_map()
         by_shard = defaultdict[int, dict[str, list[int]]](dict)
-        for name, numbers in pending.messages.items():
+        for name, numbers in messages.items():
             by_shard[find_shard(self._client.nodes.map, name)][name] = numbers
-        try:
-            moved = sum([await self._client.move_messages(*each) for each in by_shard.items()])
-        except errors.MailraftError as error:
-            raise ColdMoveError(
-                f"cannot move restored messages to cold storage: {error}",
-                "run `mailraft cold check` and repeat the restore, or add --keep-local",
-            ) from error
-        self.moved += moved
+        for group, accounts in by_shard.items():
+            moved = await self._client.move_messages(group, accounts)
+            self.moved += moved
+
+    def _has_recent_split(self) -> bool:
+        origins = collect_origins(self._client.nodes.map).values()
+        return any(time.time() < each.split_time_ms / 1000 + _SPLIT_S_MAX for each in origins)

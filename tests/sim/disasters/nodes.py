@@ -233,6 +233,9 @@ class FakeRaftHost:
     def add_group(self, _now: float, group: GroupId, *_: object) -> None:
         self._running_groups.add(group)
 
+    def hold_log(self, group: int, *, is_held: bool) -> None:
+        """Do nothing, because the simulated shard is never split."""
+
     def remove_group(self, group: GroupId) -> None:
         self._running_groups.discard(group)
 

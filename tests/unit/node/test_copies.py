@@ -16,6 +16,7 @@ from prometheus_client import CollectorRegistry
 
 from backed_up_shard import CLUSTER, GROUP, BackedUpShard
 from mailraft.cluster.backup.restoring.account import read_account
+from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.cluster.ops import recovery as planning
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import (
@@ -111,7 +112,7 @@ class RecoveryNode:
 
     def count_messages(self) -> int:
         """Return the number of alice's messages that can be listed."""
-        account = read_account(cast("Any", self._shard()), "alice")
+        account = read_account(self._shard(), "alice")
         assert account is not None
         return len(account.messages)
 
@@ -119,8 +120,8 @@ class RecoveryNode:
         """Return the number of message bodies that are stored."""
         return sum(1 for _ in self.store.bodies(GROUP))
 
-    def _shard(self) -> object:
-        return type("Shard", (), {"view": self.store.view(GROUP)})
+    def _shard(self) -> RestoredShard:
+        return RestoredShard(self.store, GROUP)
 
     async def survey(self) -> pb.SurveyResponse:
         """Return the node's survey once all its copies have been read."""

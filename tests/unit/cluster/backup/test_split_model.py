@@ -29,6 +29,8 @@ from mailraft.wire.slots import SLOTS, compute_slot
 from splitting import MIDDLE, choose_names
 from splitting_shards import SplittingNodes, SplittingShards
 
+pytestmark = pytest.mark.slow
+
 NAMES = sorted(
     choose_names(4, range(1, MIDDLE)) + choose_names(4, range(MIDDLE + 1, SLOTS)), key=compute_slot
 )
@@ -99,12 +101,11 @@ def site(tmp_path, monkeypatch):
     created.engine.close()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(int(os.environ.get("BACKUP_SPLIT_SEEDS", "2"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("BACKUP_SPLIT_SEEDS", "1"))))
 async def test_every_archived_time_is_restored(site, seed):
     """Writes and splits continue between all calls of backups and of a stream that restarts."""
     rng = random.Random(seed)
-    site.store.is_remote = bool(seed % 2)  # A restore then searches for its first segment.
+    site.store.is_remote = not seed % 2  # A restore then searches for its first segment.
     stream, first_ms = await site.start_stream(), site.now_ms
     phases = (
         each for name in rng.sample(NAMES, 4) for each in site.split(compute_slot(name), name)
@@ -145,12 +146,13 @@ async def test_every_archived_time_is_restored(site, seed):
 async def test_a_backup_has_each_account_once_in_every_phase(site, phase):
     """The split starts after the map was fetched, and the child reuses its parent's bodies."""
     first, split = await create(site.nodes, site.store), site.split(MIDDLE)
+    site.write(HIGH)
     steps = [lambda: None, partial(advance, split, phase)]
     site.nodes.before_call = lambda: steps.pop(0)() if steps else next(split, None)
     backup = await create(site.nodes, site.store)
     assert sum(each.accounts for each in backup.shards) == len(NAMES)
-    assert sum(each.messages for each in backup.shards) == len(NAMES)
-    assert {each.body_chunks for each in backup.shards} == {first.shards[0].body_chunks}
+    assert sum(each.messages for each in backup.shards) == len(NAMES) + 1
+    assert {each.body_chunks[:1] for each in backup.shards} == {first.shards[0].body_chunks}
     prune(site.store, CLUSTER, 1)
     assert site.restore() == site.model
 

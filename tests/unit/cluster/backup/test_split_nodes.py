@@ -54,6 +54,7 @@ async def split_shard(cluster, slot=MIDDLE):
     await split.commit()
     split.publish()
     await split.find_leader(split.child)
+    return split
 
 
 @pytest.fixture
@@ -119,8 +120,10 @@ async def test_a_tool_that_ignores_splits_is_refused(cluster, stream):
             await call.read()
 
 
-async def test_inherited_cold_bodies_are_backed_up_and_repaired(cluster, stream, tmp_path):
-    """The repair has only the backup and the log of the parent."""
+async def test_inherited_cold_bodies_are_backed_up_and_repaired(
+    cluster, stream, tmp_path, monkeypatch
+):
+    """The repair has only the backup and the log of the parent. The restore outlasts a split."""
     expected, cluster_id = await cluster.list_mail(HIGH), cluster.map.cluster_id
     cluster.node.cold.reclaimer.hold_log(1, keys.INDEX_END)
     await cluster.move_all()
@@ -129,6 +132,19 @@ async def test_inherited_cold_bodies_are_backed_up_and_repaired(cluster, stream,
     await create(stream.nodes, other)
     async with run_cold_cluster(tmp_path / "new") as new, connect(new) as nodes:
         target = RestoreTarget(new.mail, nodes)
+        split, move = await split_shard(new), PackClient.move_messages
+
+        async def finish_when_refused(*arguments):
+            try:
+                return await move(*arguments)
+            except errors.UnavailableError:
+                await split.propose(finish=True)
+                await new.run_maintenance()
+                raise
+
+        await nodes.refresh_map()
+        monkeypatch.setattr(node_client, "RETRY_S_MAX", -1.0)
+        monkeypatch.setattr(PackClient, "move_messages", finish_when_refused)
         assert (await restore_cluster(other, cluster_id, target, cold_pack_bytes=65_536)).cold == 6
         assert await new.list_mail(HIGH) == expected
     for name in cluster.list_pack_objects():
