@@ -76,6 +76,12 @@ class FakeView:
     def mark_adopted(self) -> None:
         """Do nothing, because this cluster map never changes."""
 
+    def list_children(self, _group: int) -> dict[int, int]:
+        return {}
+
+    def is_split_off(self, _group: int) -> bool:
+        return False
+
 
 class NoPeers:
     """A fake digest exchange for a node whose peers are all gone."""
