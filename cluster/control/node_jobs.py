@@ -129,7 +129,7 @@ def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | N
 
 
 def _is_rebalance_needed_for_growth(observed: ClusterObservation) -> bool:
-    """Return whether splits or new mail have unbalanced a cluster that is otherwise at rest."""
+    """Return whether a healthy cluster without jobs needs moves for new nodes, shards or mail."""
     return (
         observed.settings.auto_split
         and observed.trends.is_rebalance_due
@@ -140,7 +140,7 @@ def _is_rebalance_needed_for_growth(observed: ClusterObservation) -> bool:
             for each in observed.map.nodes
             if each.state != cluster_pb2.NODE_STATE_REMOVED
         )
-        and any(move.add and move.remove for move in plan_moves(observed))
+        and any(move.add for move in plan_moves(observed))
     )
 
 

@@ -81,8 +81,8 @@ def pin_leaders(
 ) -> dict[GroupId, tuple[int, ...]]:
     """Return the only node that should lead each side of a recent split.
 
-    A client before 0.6.0 retries a call at the parent's leader, which must therefore also lead the
-    child. `candidates` has the nodes that could lead each shard, starting with its leader.
+    A client before 0.6.0 retries a call at the parent's leader, and succeeds at once if that node
+    also leads the child. `candidates` has the nodes that could lead each shard, its leader first.
     """
     pinned: dict[GroupId, tuple[int, ...]] = {}
     for child, parent in sorted(list_children_in_grace(observed).items()):

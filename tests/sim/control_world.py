@@ -26,6 +26,7 @@ from mailraft.cluster.control.observed import (
 )
 from mailraft.cluster.control.plan import plan
 from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.control.trends import TrendTracker
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import (
     META_GROUP,
@@ -55,6 +56,7 @@ class _Controller:
     reports: dict[int, control_pb2.ReportResponse] = field(default_factory=dict)
     heard: dict[int, int] = field(default_factory=dict)  # The step of each node's last report.
     jobs: Sequence[meta_pb2.MetaJobRecord] = ()
+    trends: TrendTracker = field(default_factory=TrendTracker)
 
 
 class ControlWorld:
@@ -314,6 +316,7 @@ class ControlWorld:
         if controller_node not in self._controllers:
             return
         term = self._controllers[controller_node].term
+        self._controllers[controller_node].trends.update(observations, self.step_number * STEP_S)
         for action in plan(observations, balance=self.step_number % 4 == 0):
             copies = self.random.choice((0, 1, 1, 1, 1, 1, 1, 1, 2, 2)) if self.faults else 1
             for copy in range(copies):

@@ -45,3 +45,17 @@ def test_shards_come_and_go() -> None:
     assert (sizes.get_size(1), sizes.get_size(2)) == (0, 52)
     sizes.count(())
     assert sizes.get_size(2) == 0
+
+
+def test_foreign_accounts_do_not_count() -> None:
+    """A split discards the count, and the next one describes only the shard's own slots."""
+    shards = {1: shard(999, 9, 19, 69, 999)}
+    sizes = ShardSizes(shards.__getitem__)
+    sizes.count(shards)
+    assert sizes.set_slots(1, range(1, 4))
+    assert sizes.get_distribution(1) is None
+    sizes.count(shards)
+    assert not sizes.set_slots(1, range(1, 4))
+    counted = sizes.get_distribution(1)
+    assert counted is not None
+    assert (sizes.get_size(1), counted.median_slot, counted.top_account_id) == (100, 3, "user3")
