@@ -234,7 +234,7 @@ REPLICA = "mailraft.node.replica.shard"
 @pytest.mark.parametrize(
     ("module", "old", "new", "change"),
     [
-        (PAGES, "mailbox.highest_modseq,", "", deliver),
+        (PAGES, " mailbox.highest_modseq),", "),", deliver),
         (PAGES, "mailbox.uid_validity,", "", None),
         (PAGES, "account.creation_index,", "", recreate_account),
         (PAGES, "state.account_modseq != modseq", "False", link_elsewhere),
