@@ -1,5 +1,6 @@
 """Runs examples/webhook.py as a process against a real cluster and an HTTP server."""
 
+import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -9,7 +10,10 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils, web
 
+import commands
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.wire.slots import SLOTS
+from splitting import choose_names
 from three_nodes import wait_until
 
 EXAMPLE = Path(__file__).parents[3] / "examples/webhook.py"
@@ -31,7 +35,7 @@ def run_example(cluster: LocalCluster, url: str, cursors: Path) -> Iterator[None
 
 @pytest.mark.timeout(300)
 async def test_no_mail_is_missed(tmp_path: Path) -> None:
-    """Mail is posted although the webhook fails and the example is killed, and old mail is not."""
+    """Only new mail is posted, despite a failing webhook, a killed example and a split."""
     accepted, refused, status = [], [], 204
 
     async def receive(request: web.Request) -> web.Response:
@@ -67,6 +71,17 @@ async def test_no_mail_is_missed(tmp_path: Path) -> None:
             status = 204
             with run_example(cluster, url, cursors):
                 await wait_until(lambda: accepted[-1]["subject"] == "offline", DEADLINE_S)
+            connection = commands.build_connection_options(cluster)
+            await commands.run("shard", "split", "2", *connection)
+            while len((await cluster.maps([1]))[1].shards) < 3:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            [moved] = choose_names(1, range(SLOTS - 10, SLOTS))
+            await mail.create_account(moved)
+            await mail.deliver(b"Subject: split\r\n\r\nText", to=[moved])
+            with run_example(cluster, url, cursors):
+                await wait_until(
+                    lambda: any(each["subject"] == "split" for each in accepted), DEADLINE_S
+                )
     subjects = {each["id"]: each["subject"] for each in accepted}
-    assert list(subjects.values()) == ["first", "refused", "offline"]
+    assert list(subjects.values()) == ["first", "refused", "offline", "split"]
     assert refused[0] in accepted
