@@ -57,8 +57,11 @@ def is_merged_wrongly(key: str) -> bool:
 
     Dovecot merges two size or date keys of the same name without regard to a negation, so that
     NOT (SMALLER 9 SMALLER 5) becomes NOT SMALLER 9. It also merges negated flag keys, and then
-    skips the seen or deleted messages, so that OR UNSEEN UNFLAGGED misses unflagged messages.
+    skips the seen or deleted messages, so that OR UNSEEN UNFLAGGED misses unflagged messages. And it
+    moves a common key out of a negation, so that OR (A B) NOT (A C) misses messages without A.
     """
+    if "NOT " in key and key.count("HEADER Date") > 1:
+        return True
     ranges, flags = _RANGE_KEY.findall(key), set(_FLAG_KEY.findall(key))
     if "NOT " in key and len(ranges) > len(set(ranges)):
         return True
