@@ -57,7 +57,7 @@ def is_merged_wrongly(key: str) -> bool:
 
     Dovecot merges two size or date keys of the same name without regard to a negation, so that
     NOT (SMALLER 9 SMALLER 5) becomes NOT SMALLER 9. It also merges negated flag keys, and then
-    skips the seen or deleted messages, so that OR UNSEEN UNFLAGGED misses unflagged messages. And it
+    skips the seen or deleted messages, so that OR UNSEEN UNFLAGGED misses unflagged messages. It
     moves a common key out of a negation, so that OR (A B) NOT (A C) misses messages without A.
     """
     if "NOT " in key and key.count("HEADER Date") > 1:
