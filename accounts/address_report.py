@@ -10,11 +10,11 @@ from mailraft.accounts.addresses.resolver import (
     DeliveryTarget,
     ExternalTargetError,
 )
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain
 from mailraft.accounts.logins.gateway_sessions import list_running_gateways
 from mailraft.client import AsyncClient
 from mailraft.common.errors import ClusterError
 from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, ascii_domain
 
 TIMEOUT_S: Final = 3.0
 

@@ -242,7 +242,7 @@ MOVED_MODULES = {
     "cluster.traces": "cluster.process.traces",
     "cluster.versions": "cluster.ops.versions",
     "gateway.addresses": "accounts.addresses.resolver",
-    "gateway.common.address_syntax": "accounts.addresses.syntax",
+    "gateway.common.address_syntax": "wire.addresses",
     "gateway.common.addresses": "accounts.addresses.resolver",
     "gateway.common.directory": "accounts.addresses.directory",
     "gateway.common.directory_snapshot": "accounts.addresses.snapshot",

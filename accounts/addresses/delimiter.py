@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import MailAddress, fold
+from mailraft.wire.addresses import MailAddress, fold
 
 # These are the punctuation characters of an unquoted local part, except for those that have
 # another meaning in main.cf ($ { }) or in Postfix's address rewriting (% !).

@@ -11,15 +11,15 @@ from typing import Final, NamedTuple, Self
 from mailraft.accounts.addresses.former_names import is_former_name
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_intents import CopyMark
-from mailraft.accounts.addresses.syntax import (
+from mailraft.client import AsyncClient, Consistency
+from mailraft.v1 import account_pb2, login_pb2
+from mailraft.wire import errors, limits
+from mailraft.wire.addresses import (
     MailAddress,
     ascii_domain,
     fold,
     has_control_characters,
 )
-from mailraft.client import AsyncClient, Consistency
-from mailraft.v1 import account_pb2, login_pb2
-from mailraft.wire import errors, limits
 
 # An alias cannot have the same name as an account. An account that forwards its mail therefore
 # lists the forwarding addresses in this attribute, one per line.

@@ -15,10 +15,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter, get_delimiter
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.pacing import Pacer
 from mailraft.wire import errors, limits
+from mailraft.wire.addresses import fold
 
 log = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from typing import NamedTuple, TypeVar
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.snapshot import DirectorySnapshot
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, fold
 from mailraft.client import AsyncClient
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
 T = TypeVar("T")
 

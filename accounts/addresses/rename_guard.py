@@ -15,8 +15,8 @@ from mailraft.accounts.addresses.rename_intents import (
     get_domain_intent_name,
     parse_domain_intent,
 )
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain
 from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, ascii_domain
 
 CACHED_DOMAINS_MAX: Final = 1_000
 _NO_MATCH, _BARE, _WITHOUT_EXTENSION, _EXACT = range(4)

@@ -22,14 +22,14 @@ from mailraft.accounts.addresses.directory import (
 )
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_guard import DomainRenameGuard
-from mailraft.accounts.addresses.syntax import (
-    MailAddress,
-    ascii_domain,
-)
 from mailraft.client import AsyncClient
 from mailraft.common.pacing import Pacer
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
+from mailraft.wire.addresses import (
+    MailAddress,
+    ascii_domain,
+)
 
 log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.client import AsyncClient
+from mailraft.wire.addresses import fold
 
 
 class DirectorySnapshot(AddressDirectory):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, is_valid_domain
+from mailraft.wire.addresses import MailAddress, ascii_domain, is_valid_domain
 
 INCLUDE_DEPTH_MAX: Final = 10
 INCLUDE_FILES_MAX: Final = 1_000

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 
 from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, fold
 from mailraft.accounts.aliases.references import AliasReferences, list_entries
 from mailraft.accounts.export_report import ExportedTable, ExportRemark
 from mailraft.client import AsyncClient
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
 
 async def export_aliases(client: AsyncClient, domains: Sequence[str] = ()) -> ExportedTable:

@@ -13,7 +13,6 @@ from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
 from mailraft.accounts.addresses.snapshot import SnapshotResolver
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, fold
 from mailraft.accounts.aliases import table as alias_table
 from mailraft.accounts.aliases.alias_file import AliasLine
 from mailraft.accounts.aliases.references import list_entries
@@ -23,6 +22,7 @@ from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import ProgressBar
 from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
 CONCURRENT_WRITES: Final = 16
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.

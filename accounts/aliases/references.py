@@ -18,12 +18,12 @@ from mailraft.accounts.addresses.directory import (
     with_forwarding,
 )
 from mailraft.accounts.addresses.name_index import NameIndex
-from mailraft.accounts.addresses.syntax import (
+from mailraft.client import AsyncClient, Consistency
+from mailraft.wire import errors, limits
+from mailraft.wire.addresses import (
     MailAddress,
     ascii_domain,
 )
-from mailraft.client import AsyncClient, Consistency
-from mailraft.wire import errors, limits
 
 
 class AliasReference(NamedTuple):

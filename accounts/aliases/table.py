@@ -11,17 +11,17 @@ from mailraft.accounts.addresses.directory import (
     with_forwarding,
 )
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
-from mailraft.accounts.addresses.syntax import (
-    MailAddress,
-    ascii_domain,
-    fold,
-    is_valid_domain,
-)
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError, ExitCode
 from mailraft.wire import errors, limits
+from mailraft.wire.addresses import (
+    MailAddress,
+    ascii_domain,
+    fold,
+    is_valid_domain,
+)
 
 
 class InvalidAliasError(ClusterError):

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
 from mailraft.accounts.aliases.warnings import describe_ambiguous, load_references
 from mailraft.accounts.new_names import NewNameCheck
@@ -17,6 +16,7 @@ from mailraft.accounts.renaming.settings import export_passwords
 from mailraft.client import AsyncClient
 from mailraft.common.progress import ProgressBar
 from mailraft.wire import errors
+from mailraft.wire.addresses import fold
 
 __all__ = [
     "AccountRename",

@@ -7,11 +7,11 @@ from typing import Final
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.rename_intents import get_domain_intent_name, parse_domain_intent
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.renaming.intents import UnfinishedRenameError, get_domain
 from mailraft.common.errors import ClusterError, ExitCode, SettingsError
 from mailraft.wire import limits
+from mailraft.wire.addresses import fold
 
 LISTED_NAMES_MAX: Final = 10
 

@@ -23,7 +23,6 @@ from mailraft.accounts.addresses.rename_intents import (
     get_domain_intent_name,
     parse_domain_intent,
 )
-from mailraft.accounts.addresses.syntax import ascii_domain, fold, is_valid_domain
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.renaming.domain_plan import DomainPlan
@@ -41,6 +40,7 @@ from mailraft.common.concurrency import run_concurrently
 from mailraft.common.errors import SettingsError
 from mailraft.common.progress import ProgressBar
 from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire.addresses import ascii_domain, fold, is_valid_domain
 
 # An account needs dozens of calls in sequence. Concurrent calls share frames and log entries.
 CONCURRENT_NAMES_MAX: Final = 32

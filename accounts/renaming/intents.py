@@ -10,11 +10,11 @@ from typing import NamedTuple
 from mailraft.accounts.addresses.directory import INDEX_MAX_AGE_S
 from mailraft.accounts.addresses.name_index import NAMES_PER_S
 from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark, parse_domain_intent
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
+from mailraft.wire.addresses import MailAddress, ascii_domain
 
 
 class BusyAccountError(ClusterError):

@@ -20,7 +20,6 @@ from typing import Final
 from mailraft.accounts.addresses.former_names import record_former_name
 from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark, without_marks
 from mailraft.accounts.addresses.resolver import DEPTH_MAX
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.copy.journal import count_own_messages
 from mailraft.accounts.copy.mirror import AccountMirror, finish_handover
@@ -40,6 +39,7 @@ from mailraft.client import AsyncClient, Consistency
 from mailraft.common.progress import ProgressBar
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, feature_levels
+from mailraft.wire.addresses import fold
 
 # The maximum number of attempts to delete an account that keeps changing.
 CATCH_UP_ROUNDS_MAX: Final = 1_000

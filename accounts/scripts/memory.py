@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.client import AsyncClient, Consistency, PutDocument
 from mailraft.v1 import account_pb2, document_pb2
 from mailraft.wire import limits
+from mailraft.wire.addresses import fold
 
 VACATION: Final = "sieve/vacation"
 DUPLICATE: Final = "sieve/duplicate"

@@ -19,7 +19,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from email.utils import formatdate
 
-from mailraft.accounts.addresses.syntax import ascii_domain
 from mailraft.client import Client, Consistency, errors
 from mailraft.cluster.doctor import mail_client
 from mailraft.cluster.doctor.findings import Finding
@@ -31,6 +30,7 @@ from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.process.settings import GatewaySettings, list_listeners
 from mailraft.cluster.setup.identities import DOCTOR_ACCOUNTS
 from mailraft.passwords import hashes as passwords
+from mailraft.wire.addresses import ascii_domain
 from mailraft.wire.credentials import Credentials
 
 ARRIVAL_TIMEOUT_S = 30.0

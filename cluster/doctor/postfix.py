@@ -10,7 +10,6 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from mailraft.accounts.addresses.syntax import ascii_domain
 from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.ports import to_local_address
@@ -19,6 +18,7 @@ from mailraft.cluster.doctor.programs import ProgramError, find_program
 from mailraft.cluster.process.preflight.listeners import is_overlapping
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.setup.host_files import POSTFIX_LIMITS
+from mailraft.wire.addresses import ascii_domain
 
 _MAPS = {
     "virtual_mailbox_maps": "mailboxes",

@@ -15,13 +15,13 @@ from typing import Final
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, fold
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import Authenticator, SecretKind
 from mailraft.gateway.auth.recipients import BackendUser, ExternalRecipients
 from mailraft.gateway.auth.store import read_account
 from mailraft.v1 import account_pb2
 from mailraft.wire import limits
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
 log = logging.getLogger(__name__)
 

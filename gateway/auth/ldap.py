@@ -7,7 +7,6 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import MailAddress, has_control_characters
 from mailraft.gateway.auth.authenticator import (
     Accepted,
     AuthenticationRequest,
@@ -17,6 +16,7 @@ from mailraft.gateway.auth.authenticator import (
 )
 from mailraft.gateway.auth.ldap_pool import LdapWorkerPool
 from mailraft.gateway.auth.ldap_worker import LdapOptions, LdapRequest, LdapResponse
+from mailraft.wire.addresses import MailAddress, has_control_characters
 
 log = logging.getLogger(__name__)
 

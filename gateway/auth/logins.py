@@ -14,12 +14,6 @@ from typing import Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.addresses.syntax import (
-    MailAddress,
-    ascii_domain,
-    fold,
-    has_control_characters,
-)
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.accounts import provide_account
 from mailraft.gateway.auth.authenticator import (
@@ -38,6 +32,12 @@ from mailraft.gateway.auth.throttle import LoginThrottle, ThrottledUser, get_net
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits
+from mailraft.wire.addresses import (
+    MailAddress,
+    ascii_domain,
+    fold,
+    has_control_characters,
+)
 
 log = logging.getLogger(__name__)
 

@@ -9,16 +9,16 @@ from typing import Final, NamedTuple, TypeVar
 
 from cachetools import TTLCache
 
-from mailraft.accounts.addresses.syntax import (
+from mailraft.gateway.auth.authenticator import Authenticator
+from mailraft.gateway.auth.calls import BackendCalls
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.wire import limits
+from mailraft.wire.addresses import (
     MailAddress,
     ascii_domain,
     fold,
     has_control_characters,
 )
-from mailraft.gateway.auth.authenticator import Authenticator
-from mailraft.gateway.auth.calls import BackendCalls
-from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.wire import limits
 
 # Postfix looks up one recipient several times. Mail for a new user bounces as long as the address
 # is cached as unknown, so that time is short.

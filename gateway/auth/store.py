@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.client import AsyncClient, Consistency, get_incarnation
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -14,6 +13,7 @@ from mailraft.gateway.auth.authenticator import (
 )
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits, tokens
+from mailraft.wire.addresses import fold
 
 STORE: Final = "store"
 

@@ -18,9 +18,9 @@ from mailraft.accounts.addresses.resolver import (
     ExternalTargetError,
     LocalRecipient,
 )
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain, fold
 from mailraft.gateway.outgoing.mail import IncomingMail
 from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
 # Each address of a header costs a lookup, and any sender can list thousands.
 LOOKUPS_MAX: Final = 50

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from mailraft.accounts.addresses.syntax import has_control_characters
+from mailraft.wire.addresses import has_control_characters
 
 # A quoted local part may contain angle brackets (RFC 5321 section 4.1.2).
 _PATH = re.compile(r'<((?:"(?:[^"\\]|\\.)*+"|[^<>"])*+)>', re.DOTALL)

@@ -8,13 +8,13 @@ from functools import cached_property
 from typing import Final, Literal
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
-from mailraft.accounts.addresses.syntax import (
+from mailraft.mime.raw_fields import locate_fields
+from mailraft.wire.addresses import (
     MailAddress,
     ascii_domain,
     fold,
     is_valid_domain,
 )
-from mailraft.mime.raw_fields import locate_fields
 
 # RFC 5321 section 4.5.3.1 allows 256 bytes, but SRS and VERP addresses can be longer.
 ADDRESS_MAX_BYTES: Final = 512

@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 from email.utils import format_datetime
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import MailAddress, fold
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
@@ -19,6 +18,7 @@ from mailraft.gateway.outgoing.mail import (
 from mailraft.mime.addresses import parse_addresses
 from mailraft.sieve.actions import Notification, Notify
 from mailraft.sieve.field_encoding import encode_field
+from mailraft.wire.addresses import MailAddress, fold
 
 DEFAULT_BODY: Final = "A new message has arrived."
 # For each importance, these are the values of the fields X-Priority and Importance.

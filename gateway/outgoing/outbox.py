@@ -8,7 +8,6 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import MailAddress
 from mailraft.accounts.queue.entries import CHUNK_BYTES, QueueEntry
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, DocumentChange, NewMessage
@@ -28,6 +27,7 @@ from mailraft.gateway.queue.handler import (
 from mailraft.gateway.queue.service import PreparedEntry, WorkQueue
 from mailraft.mime.encoded_words import encode_words
 from mailraft.wire import feature_levels
+from mailraft.wire.addresses import MailAddress
 
 KIND: Final = "smtp"
 FAILURE_FIELD: Final = "X-Sieve-Redirect-Failed"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import fold
 from mailraft.gateway.outgoing.fields import find_message_id, format_field
 from mailraft.gateway.outgoing.identity import DIGEST_FIELD, needs_digest_field
 from mailraft.gateway.outgoing.mail import (
@@ -16,6 +15,7 @@ from mailraft.gateway.outgoing.mail import (
 )
 from mailraft.mime.raw_fields import locate_fields
 from mailraft.sieve.actions import Redirect
+from mailraft.wire.addresses import fold
 
 # Pigeonhole writes the same field, so loops through a Dovecot server are detected on both sides.
 LOOP_FIELD: Final = "X-Sieve-Redirected-From"

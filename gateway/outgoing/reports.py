@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import MailAddress
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.mail import IncomingMail, OutgoingPolicy, to_smtp_address
 from mailraft.mime.raw_fields import locate_fields
+from mailraft.wire.addresses import MailAddress
 
 RETURNED_HEADER_MAX_BYTES: Final = 32 * 1024
 # Delivered-To would disclose the account behind an alias.

@@ -14,7 +14,6 @@ from itertools import islice
 from typing import Final
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER
-from mailraft.accounts.addresses.syntax import MailAddress, fold
 from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
@@ -27,6 +26,7 @@ from mailraft.mime.addresses import parse_addresses
 from mailraft.mime.fields import decode_value
 from mailraft.mime.raw_fields import find_empty_line, locate_fields
 from mailraft.sieve.actions import Vacation
+from mailraft.wire.addresses import MailAddress, fold
 
 DEFAULT_SUBJECT: Final = "Automated reply"
 _RECIPIENT_FIELDS: Final = ("to", "cc", "bcc", "resent-to", "resent-cc", "resent-bcc")

@@ -18,10 +18,10 @@ from typing import Final
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
-from mailraft.accounts.addresses.syntax import has_control_characters, sasl_username
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
+from mailraft.wire.addresses import has_control_characters, sasl_username
 from mailraft.wire.errors import MailraftError
 
 REQUEST_MAX_BYTES: Final = 10_000

@@ -19,7 +19,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from mailraft.accounts.addresses.syntax import sasl_username
 from mailraft.gateway.auth import sasl
 from mailraft.gateway.auth.logins import (
     AuthenticationError,
@@ -28,6 +27,7 @@ from mailraft.gateway.auth.logins import (
 )
 from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
 from mailraft.wire import limits
+from mailraft.wire.addresses import sasl_username
 from mailraft.wire.errors import MailraftError
 
 LINE_MAX_BYTES: Final = sasl.LINE_MAX_BYTES

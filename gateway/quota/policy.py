@@ -16,11 +16,11 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
-from mailraft.accounts.addresses.syntax import has_control_characters
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace
 from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
 from mailraft.v1 import account_pb2
+from mailraft.wire.addresses import has_control_characters
 from mailraft.wire.errors import MailraftError
 
 log = logging.getLogger(__name__)

@@ -15,11 +15,11 @@ from typing import Final
 from cachetools import LRUCache, TTLCache
 
 from mailraft.accounts.addresses.resolver import LocalRecipient
-from mailraft.accounts.addresses.syntax import MailAddress, ascii_domain
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, ascii_domain
 
 log = logging.getLogger(__name__)
 

@@ -11,12 +11,12 @@ from contextvars import ContextVar
 
 from imap_gateway import run_single_node
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.addresses.syntax import MailAddress, fold
 from mailraft.accounts.renaming import protocol
 from mailraft.accounts.renaming.intents import list_unfinished
 from mailraft.client import AsyncClient
 from mailraft.client.aio.base import ClientBase
 from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, fold
 
 DOMAINS = ("old.test", "new.test", "third.test")
 _before_call = ContextVar("before_call", default=None)

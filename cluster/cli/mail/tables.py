@@ -145,7 +145,7 @@ async def export_accounts(
 
 
 def _check_domains(domains: list[str]) -> None:
-    from mailraft.accounts.addresses.syntax import is_valid_domain
+    from mailraft.wire.addresses import is_valid_domain
 
     for domain in domains:
         if not is_valid_domain(domain):

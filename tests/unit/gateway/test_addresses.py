@@ -14,10 +14,10 @@ from mailraft.accounts.addresses.resolver import (
     AliasLoopError,
     ExternalTargetError,
 )
-from mailraft.accounts.addresses.syntax import MailAddress, fold
 from mailraft.accounts.aliases import table as alias_table
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.postfix.maps import SocketmapServer
+from mailraft.wire.addresses import MailAddress, fold
 
 DOMAINS = ["example.org", "example.net", "bücher.example"]
 

@@ -8,11 +8,11 @@ import pytest
 
 from login_gateway import run_login_gateway
 from login_hook import HOOK_PASSWORD
-from mailraft.accounts.addresses.syntax import MailAddress
 from mailraft.client import errors
 from mailraft.gateway.auth import recipients
 from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.wire.addresses import MailAddress
 
 
 @pytest.fixture
