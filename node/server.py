@@ -8,6 +8,7 @@ import time
 from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Protocol
@@ -23,6 +24,7 @@ from mailraft.internal.v1 import (
     command_pb2,
     control_pb2_grpc,
     inspect_service_pb2_grpc,
+    name_pointer_service_pb2_grpc,
     pack_service_pb2_grpc,
     peer_service_pb2_grpc,
     recovery_service_pb2_grpc,
@@ -99,6 +101,8 @@ from mailraft.node.runtime.witness_disk import check_witness_space, compact_disc
 from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService, HandlerWrapper
+from mailraft.node.services.names.pointers import NamePointers
+from mailraft.node.services.names.service import NamePointerService
 from mailraft.node.services.reading import pages
 from mailraft.node.services.reading.local_summary import summarize_blob
 from mailraft.node.services.reparse import Reparser
@@ -255,6 +259,11 @@ class NodeServer:
             resources.callback(self.cold.close)
             self._scrub = self._new_scrub(files)
             self._cleanups.callback(resources.pop_all().close)
+
+    @cached_property
+    def name_pointers(self) -> NamePointers:
+        """The pointers that find the names of accounts and aliases in any spelling."""
+        return NamePointers(self, self.cluster, self._channels, Throttle(self._lag.recent_lag_ms))
 
     def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
         options = self._options
@@ -603,6 +612,9 @@ class NodeServer:
         inspect_service_pb2_grpc.add_InspectServiceServicer_to_server(inspection, server)
         search_index_service_pb2_grpc.add_SearchIndexServiceServicer_to_server(
             SearchIndexService(self.search_index, view), server
+        )
+        name_pointer_service_pb2_grpc.add_NamePointerServiceServicer_to_server(
+            NamePointerService(self), server
         )
         return peers
 

@@ -9,6 +9,8 @@ from urllib.parse import quote
 
 import idna
 
+from mailraft.wire import limits
+
 DOMAIN_MAX_LENGTH: Final = 255
 
 _ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~\x80-\U0010ffff-]+"
@@ -83,9 +85,27 @@ def fold(name: str) -> str:
     Names that differ only in letter case, Unicode normalization, quoting or the encoding of an
     international domain have the same canonical form.
     """
+    if name.isascii() and '"' not in name:
+        return name.lower()
     local_part, domain = MailAddress.parse(name)
     local_part = unicodedata.normalize("NFC", local_part.casefold())
     return MailAddress(local_part, ascii_domain(domain)).to_unquoted()
+
+
+def get_base_name(folded: str) -> str:
+    """Return the name whose shard stores the pointers to the spellings of a folded name.
+
+    That is the local part, so that one shard knows both `hugo` and `hugo@example.org`. Stored
+    pointers depend on this function and on `fold`, so their results must not change.
+    """
+    base = MailAddress.parse(folded).local_part or folded or "@"
+    # Folding can lengthen a name.
+    return base.encode()[: limits.ACCOUNT_ID_MAX_BYTES].decode(errors="ignore")
+
+
+def needs_pointer(name: str) -> bool:
+    """Return whether the shard of its base name stores a pointer to an account or alias."""
+    return fold(name) != name or get_base_name(name) != name
 
 
 def sasl_username(account_id: str) -> str:

@@ -72,6 +72,8 @@ SHARED_REDIRECTS = 5
 RENAMES = 5
 # Nodes accept the calls that another node forwards for a caller without a cluster map.
 FORWARDING = 5
+# Shards store pointers from folded names to the spellings of accounts and aliases.
+NAME_POINTERS = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 
@@ -156,6 +158,12 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.UpdateAccount.freeze_ms": RENAMES,
         "mailraft.internal.v1.DeleteAccount.alias_target": RENAMES,
         "mailraft.internal.v1.AccountRecord.frozen_until_ms": RENAMES,
+        "mailraft.internal.v1.Command.update_name_pointers": NAME_POINTERS,
+        "mailraft.internal.v1.CreateAccount.pointer_round": NAME_POINTERS,
+        "mailraft.internal.v1.SetAlias.pointer_round": NAME_POINTERS,
+        "mailraft.internal.v1.NamePointersRecord": NAME_POINTERS,
+        "mailraft.internal.v1.NamePointerService.WritePointers": NAME_POINTERS,
+        "mailraft.internal.v1.NamePointerService.ScanNames": NAME_POINTERS,
         "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,

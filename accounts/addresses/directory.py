@@ -6,19 +6,23 @@ import contextlib
 import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple, Self
 
 from mailraft.accounts.addresses.former_names import is_former_name
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_intents import CopyMark
 from mailraft.client import AsyncClient, Consistency
+from mailraft.common.concurrency import run_concurrently
 from mailraft.v1 import account_pb2, login_pb2
 from mailraft.wire import errors, limits
 from mailraft.wire.addresses import (
     MailAddress,
     ascii_domain,
     fold,
+    get_base_name,
     has_control_characters,
+    needs_pointer,
 )
 
 # An alias cannot have the same name as an account. An account that forwards its mail therefore
@@ -26,14 +30,17 @@ from mailraft.wire.addresses import (
 FORWARD_ATTRIBUTE: Final = "mailraft.forward"
 # This attribute holds the time at which the forwarding addresses were set, in milliseconds.
 FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
-# The name index may be this old. For that long, an existing name can hide a new and more specific
-# name that is not stored in canonical (lower-case) form.
+# Without name pointers, the listing of names may be this old. For that long, an existing name can
+# hide a new and more specific name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0
 _READ_ATTEMPTS_MAX: Final = 3
+_CONCURRENT_TARGETS_MAX: Final = 64
 _FORMER_NAME_TARGETS_MAX: Final = 20  # A login reads at most this many targets of an old name.
 
 # This returns the ids of the accounts to which the external login back ends assign an address.
 RecipientLookup = Callable[[MailAddress], Awaitable[tuple[str, ...]]]
+# These are the responses that one search has received, by base name.
+_Responses = dict[str, login_pb2.LookUpNameResponse]
 
 
 class UnusableNameError(errors.UnavailableError):
@@ -126,7 +133,14 @@ class AddressDirectory:
         self._deleted_ms: dict[str, int] = {}  # This is for names that have no account at present.
         self._unused: set[str] = set()
         self._assumed: dict[str, DirectoryEntry] = {}
+        # The key is a folded name. The value is None if its pointers are not complete.
+        self._spellings: dict[str, Sequence[str] | None] = {}
         self._index_refreshed = False
+
+    def check_available(self) -> None:
+        """Raise UnavailableError if a name may have been missed because a listing has failed."""
+        if None in self._spellings.values():
+            self._index.check_available()
 
     def assume(self, entry: DirectoryEntry) -> None:
         """Make later lookups treat the entry as stored, so that it can be validated before a
@@ -160,7 +174,15 @@ class AddressDirectory:
         """Return the most specific account or alias that matches the address, ignoring
         catch-alls.
         """
-        return await self._search(list(self._search_keys(address)), accounts_only=accounts_only)
+        pointers = self._index.pointers
+        entry = await self._search(
+            list(self._search_keys(address)),
+            accounts_only=accounts_only,
+            pointers_first=pointers.expects_bare_account(address.domain),
+        )
+        if entry is not None and entry.is_account and address.domain:
+            pointers.record_match(address.domain, entry.name)
+        return entry
 
     async def find_name(self, name: str) -> DirectoryEntry | None:
         """Return the account or alias with this name, in any letter case or encoding, or None."""
@@ -176,6 +198,10 @@ class AddressDirectory:
 
         Unlike `find`, this looks behind more specific aliases, such as one that forwards the mail.
         """
+        responses: _Responses = {}
+        for key, _ in self._search_keys(address):
+            if _is_searchable(key):
+                await self._read_pointers(key, responses)
         for name, extension in self._list_candidates(address):
             entry = await self._read(name)
             if entry is not None and len(entry.targets) == 1 and self._deleted_ms.get(name):
@@ -191,6 +217,8 @@ class AddressDirectory:
         for name, _ in self._list_candidates(address):
             if name in self._unused:
                 self._entries.pop(name, None)
+        for key, _ in self._search_keys(address):
+            self._spellings.pop(fold(key), None)
 
     async def find_user(self, user_name: str) -> DirectoryEntry:
         """Return the account of a user whom a login back end has named. It may not exist yet.
@@ -226,7 +254,7 @@ class AddressDirectory:
                     raise UnusableNameError(
                         "a login back end has returned another user's address with an extension"
                     )
-        self._index.check_available()  # The account may exist in another letter case.
+        self.check_available()  # The account may exist in another letter case.
         return DirectoryEntry(name, is_account=True)
 
     async def _find_renamed_account(self, name: str) -> DirectoryEntry | None:
@@ -285,7 +313,7 @@ class AddressDirectory:
 
     async def find_catch_all(self, domain: str) -> DirectoryEntry | None:
         """Return the catch-all alias `@domain`, or None if the domain has none."""
-        return await self.find_name(f"@{domain}") if domain else None
+        return await self._search([(f"@{domain}", "")], pointers_first=True) if domain else None
 
     async def find_target(
         self, holder: DirectoryEntry, target: str, domain: str
@@ -335,13 +363,26 @@ class AddressDirectory:
         )
         return was_deleted and await self.find_external(address, look_up) is not None
 
-    async def filter_reused_names(self, targets: Sequence[str]) -> list[str]:
-        """Return the alias targets that may name an account that was deleted and created again.
+    async def filter_reused_names(self, holder: DirectoryEntry, domain: str) -> list[str]:
+        """Return the targets of a long alias that may name an account that was created again.
 
-        The name index provides the result, so the targets are not looked up individually.
+        The targets are read concurrently, so that they share calls. Without name pointers, the
+        listing of names provides the result.
         """
-        await self._index.refresh()
-        return [each for each in targets if self._index.is_reused(each)]
+        await self._read_pointers(holder.name, {})
+        if self._spellings.get(fold(holder.name)) is None:
+            await self._index.refresh()
+            return [each for each in holder.targets if self._index.is_reused(each)]
+        reused = []
+
+        async def check(target: str) -> None:
+            if await self.is_stale(holder, target, domain):
+                reused.append(target)
+
+        await run_concurrently(
+            (partial(check, each) for each in holder.targets), _CONCURRENT_TARGETS_MAX
+        )
+        return reused
 
     def _search_keys(self, address: MailAddress) -> Iterator[tuple[str, str]]:
         if not address.local_part:
@@ -356,23 +397,100 @@ class AddressDirectory:
                 yield MailAddress(user, domain).to_unquoted(), extension
 
     async def _search(
-        self, keys: Sequence[tuple[str, str]], *, accounts_only: bool = False
+        self,
+        keys: Sequence[tuple[str, str]],
+        *,
+        accounts_only: bool = False,
+        pointers_first: bool = False,
     ) -> DirectoryEntry | None:
-        for position, (key, extension) in enumerate(keys):
-            if position == 1:
-                await self._index.refresh(INDEX_MAX_AGE_S)
-            for name in self._candidate_names(key):
-                entry = await self._read(name)
-                if entry is not None and (entry.is_account or not accounts_only):
+        """Return the entry for the first key that matches in any spelling.
+
+        A key is read either before its pointers, or with `pointers_first` only if they list it.
+        """
+        responses: _Responses = {}
+        needs_listing = False
+        for key, extension in keys:
+            if not _is_searchable(key):
+                continue
+            folded = fold(key)
+            if pointers_first or responses:
+                await self._read_pointers(key, responses)
+            for name in self._list_exact_names(key):
+                if entry := await self._match(name, responses, accounts_only):
                     return entry._replace(extension=extension)
-        if keys and not self._index_refreshed:
+            await self._read_pointers(key, responses)
+            if self._spellings[folded] is None:
+                needs_listing = True
+                if len(keys) > 1:
+                    await self._index.refresh(INDEX_MAX_AGE_S)
+            matches = [
+                entry
+                for name in self._get_spellings(folded)
+                if (entry := await self._match(name, responses, accounts_only))
+            ]
+            if matches:
+                # A new account must never take over the mail of an older one.
+                return min(matches, key=self._get_creation_time_ms)._replace(extension=extension)
+        if needs_listing and not self._index_refreshed:
             # The name may have been created a moment ago, and a failed lookup bounces mail.
             await self._index.refresh()
             self._index_refreshed = True
             return await self._search(keys, accounts_only=accounts_only)
-        if keys and not self._index.is_loaded:
+        if needs_listing and not self._index.is_loaded:
             raise errors.UnavailableError("the list of accounts and aliases is not loaded yet")
         return None
+
+    async def _match(
+        self, name: str, responses: _Responses, accounts_only: bool
+    ) -> DirectoryEntry | None:
+        if name not in self._entries:
+            # Before this read, a rename may move the account to a base name that was found unused.
+            for base in [base for base, each in responses.items() if not each.HasField("account")]:
+                del responses[base]
+        entry = await self._read(name)
+        return entry if entry is not None and (entry.is_account or not accounts_only) else None
+
+    async def _read_pointers(self, key: str, responses: _Responses) -> None:
+        """Find the spellings of a key, and record the entries that then need no read.
+
+        The response for `user@domain` stays in `responses`, and also answers the key `user`.
+        """
+        folded = fold(key)
+        if folded in self._spellings:
+            return
+        base = get_base_name(folded)
+        response = responses.get(base) if folded == base else None
+        if response is None and (response := await self._index.pointers.look_up(folded)) is None:
+            self._spellings[folded] = None
+            return
+        responses[base] = response
+        spellings = (response.name_spellings if folded == base else response.address_spellings)[:]
+        for name in self._list_exact_names(key):
+            if name in self._entries:
+                continue
+            if name == base:
+                self._record(name, await self._parse_owner(name, response))
+            elif response.complete and name not in spellings and _must_be_listed(name, folded):
+                self._record(name, None)
+        self._spellings[folded] = spellings if response.complete else None
+
+    async def _parse_owner(
+        self, name: str, response: login_pb2.LookUpNameResponse
+    ) -> DirectoryEntry | None:
+        if not response.HasField("account"):
+            self._deleted_ms[name] = response.deleted_time_ms
+            return DirectoryEntry.from_alias(response.alias) if response.HasField("alias") else None
+        if CopyMark.read(response.account):
+            return await self._read_from_store(name)
+        self._accounts[name] = response.account
+        return DirectoryEntry.from_account(response.account)
+
+    def _get_spellings(self, folded: str) -> Sequence[str]:
+        spellings = self._spellings.get(folded)
+        return self._index.get_spellings(folded) if spellings is None else spellings
+
+    def _get_creation_time_ms(self, entry: DirectoryEntry) -> int:
+        return self.get_account(entry).created_time_ms if entry.is_account else entry.targets_set_ms
 
     def _list_candidates(self, address: MailAddress) -> Iterator[tuple[str, str]]:
         for key, extension in self._search_keys(address):
@@ -380,19 +498,25 @@ class AddressDirectory:
                 yield name, extension
 
     def _candidate_names(self, key: str) -> Iterator[str]:
-        if len(key) > limits.ALIAS_TARGET_MAX_BYTES or has_control_characters(key):
-            return
+        if _is_searchable(key):
+            yield from self._list_exact_names(key)
+            yield from self._get_spellings(fold(key))
+
+    def _list_exact_names(self, key: str) -> list[str]:
+        """Return the spellings of a key that take precedence over all others, in order."""
         folded = fold(key)
         assumed = [self._assumed[folded].name] if folded in self._assumed else []
-        for name in (key, key.lower(), folded, *assumed, *self._index.get_spellings(folded)):
-            if 1 <= len(name.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
-                yield name
+        names = dict.fromkeys((key, key.lower(), folded, *assumed))
+        return [each for each in names if 1 <= len(each.encode()) <= limits.ACCOUNT_ID_MAX_BYTES]
 
     async def _read(self, name: str) -> DirectoryEntry | None:
         if name not in self._entries:
-            self._entries[name] = entry = await self._read_from_store(name)
-            (self._unused.add if entry is None else self._unused.discard)(name)
+            self._record(name, await self._read_from_store(name))
         return self._entries[name]
+
+    def _record(self, name: str, entry: DirectoryEntry | None) -> None:
+        self._entries[name] = entry
+        (self._unused.add if entry is None else self._unused.discard)(name)
 
     async def _read_from_store(self, name: str) -> DirectoryEntry | None:
         for _ in range(_READ_ATTEMPTS_MAX):
@@ -425,3 +549,13 @@ class AddressDirectory:
         return DirectoryEntry.from_account(account)._replace(
             predecessor_deleted_ms=named.predecessor_deleted_time_ms
         )
+
+
+def _is_searchable(key: str) -> bool:
+    return len(key) <= limits.ALIAS_TARGET_MAX_BYTES and not has_control_characters(key)
+
+
+def _must_be_listed(name: str, folded: str) -> bool:
+    """Return whether a name cannot exist unless the pointers of a folded name list it."""
+    # A node with another version of Unicode may have folded other characters differently.
+    return name.isascii() and fold(name) == folded and needs_pointer(name)

@@ -1,8 +1,8 @@
 """Finds accounts and aliases whose names are not stored in lower case, such as `Hugo`.
 
-The store compares names exactly and distributes them by hash, so only a listing of all names can
-find `Hugo` for `hugo`. The index holds only the stored spellings. Callers look each one up in the
-store, so an outdated index never makes a deleted name appear to exist.
+The store's name pointers normally find `Hugo` for `hugo`. While they are incomplete, as during an
+upgrade, only a listing of all names can. The index holds only the stored spellings. Callers look
+each one up in the store, so an outdated index never makes a deleted name appear to exist.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter, get_delimiter
+from mailraft.accounts.addresses.name_pointers import PointerReader
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.pacing import Pacer
 from mailraft.wire import errors, limits
@@ -45,6 +46,7 @@ class NameIndex:
         delimiter: RecipientDelimiter | None = None,
     ) -> None:
         self.delimiter = delimiter or get_delimiter()
+        self.pointers = PointerReader(mail, now)
         self._client, self._now = mail, now
         self._spellings: dict[str, list[tuple[int, str]]] = {}
         self._reused_users: set[str] = set()

@@ -128,7 +128,7 @@ class AddressResolver:
         expansion, parsed = self._new_expansion(catch_all=True), MailAddress.parse(address)
         entry = await expansion.find(parsed)
         if entry is None or await expansion.is_dangling(parsed, entry):
-            self._index.check_available()
+            expansion.directory.check_available()
             return {}
         await expansion.expand(parsed, entry)
         if expansion.external and not (is_expanded and await expansion.was_retained(parsed, entry)):
@@ -180,7 +180,7 @@ class AddressResolver:
         entry = await expansion.find(parsed)
         exists = entry is not None and not await expansion.is_dangling(parsed, entry)
         if not exists:
-            self._index.check_available()
+            expansion.directory.check_available()
         return exists
 
     async def expand_alias(self, address: str) -> Sequence[str]:
@@ -267,7 +267,7 @@ class _Expansion:
     """The expansion of one address, which follows its aliases and collects the recipients.
 
     Local recipients are collected in `destinations`, and all others in `external`. With `shallow`,
-    the members of a long alias are not looked up individually.
+    the members of a long alias are not looked up one after another.
     """
 
     def __init__(
@@ -323,9 +323,9 @@ class _Expansion:
 
     async def _drop_stale_targets(self, entry: DirectoryEntry, domain: str) -> tuple[str, ...]:
         candidate_targets: Sequence[str] = entry.targets
-        if self._shallow and len(candidate_targets) > DIRECT_CHECK_TARGETS_MAX:
-            candidate_targets = await self.directory.filter_reused_names(candidate_targets)
         domain = self.with_domain(MailAddress("", ""), domain).domain
+        if self._shallow and len(candidate_targets) > DIRECT_CHECK_TARGETS_MAX:
+            candidate_targets = await self.directory.filter_reused_names(entry, domain)
         stale = set()
         for target in candidate_targets:
             await self._pacer.checkpoint()

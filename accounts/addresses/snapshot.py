@@ -32,8 +32,15 @@ class DirectorySnapshot(AddressDirectory):
     async def _read(self, name: str) -> DirectoryEntry | None:
         return self._by_folded.get(fold(name), {}).get(name)
 
+    async def _read_pointers(self, key: str, responses: object) -> None:
+        self._spellings[fold(key)] = list(self._by_folded.get(fold(key), ()))
+
     async def _search(
-        self, keys: Sequence[tuple[str, str]], *, accounts_only: bool = False
+        self,
+        keys: Sequence[tuple[str, str]],
+        *,
+        accounts_only: bool = False,
+        pointers_first: bool = False,
     ) -> DirectoryEntry | None:
         for key, extension in keys:
             spellings = self._by_folded.get(fold(key), {})

@@ -154,6 +154,22 @@ class LoginCalls(ClientBase):
         response: login_pb2.GetAliasResponse = await self._read_by_name(request, deadline_s)
         return response.alias
 
+    async def look_up_name(
+        self, name: str, address: str = "", **args: Unpack[ReadArgs]
+    ) -> login_pb2.LookUpNameResponse:
+        """Return the account or alias of a name, and the stored spellings of it and of an address.
+
+        Both arguments must be folded, and `name` must be the local part of `address`. Raises
+        FeatureNotEnabledError below feature level 5.
+        """
+        needed = feature_levels.NAME_POINTERS
+        feature_levels.require(needed, await self._find_feature_level(needed, args))
+        request = login_pb2.LookUpNameRequest(account_id=name, address=address)
+        response: login_pb2.LookUpNameResponse = await self._read(
+            request, _default_to_linearizable(args)
+        )
+        return response
+
     async def list_aliases(
         self, *, page_size: int = 0, deadline_s: float | None = None
     ) -> AsyncGenerator[login_pb2.Alias, None]:

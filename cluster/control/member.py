@@ -87,6 +87,7 @@ class ClusterMember:
         self._tasks = [
             self._start_task(follower.run(meta, node.timer)),
             self._start_task(controller.run(node.timer.sleep)),
+            self._start_task(node.name_pointers.run(node.timer.sleep)),
         ]
         return address
 

@@ -30,6 +30,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 from mailraft.node.services import convert, validate
+from mailraft.node.services.names.pointers import prepare_name
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
 from mailraft.wire import errors
@@ -226,9 +227,13 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             ),
             create_account=action,
         )
+        deadline_s = now_s() + PROPOSE_S
+        command.create_account.pointer_round = await prepare_name(
+            self._node, request.account_id, deadline_s
+        )
         replica = self._node.replica_for_account(request.account_id)
         self._node.admit(replica, command)
-        committed = await replica.propose(command, deadline_s=now_s() + PROPOSE_S)
+        committed = await replica.propose(command, deadline_s=deadline_s)
         reply = mutations.unwrap_reply(committed)
         if reply.WhichOneof("outcome") == "refusal":
             raise convert.to_api_error(reply.refusal)

@@ -523,6 +523,15 @@ def parse_due_position(position: bytes) -> tuple[str, str]:
     return account.decode(), position[U64.size + ACCOUNT_HEADER_BYTES + len(account) :].decode()
 
 
+NAME_POINTERS_RECORD = _SHARD + b"\x14"
+
+
+def name_pointer(slot: int, folded: str, name: str = "") -> bytes:
+    """Return the key that lists a name as a spelling of a folded name. The value is empty."""
+    encoded = folded.encode()
+    return _SHARD + b"\x15" + U16.pack(slot) + U16.pack(len(encoded)) + encoded + name.encode()
+
+
 # ---- state: cold storage -------------------------------------------------------------------------
 
 COLD_SHARD = _SHARD + b"\x0c"

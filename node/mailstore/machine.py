@@ -15,6 +15,7 @@ from mailraft.node.mailstore.accounts import (
     incarnations,
     logins,
     mailbox_change,
+    name_pointers,
 )
 from mailraft.node.mailstore.cold import commands as cold
 from mailraft.node.mailstore.documents import commands as documents
@@ -228,5 +229,6 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "record_login": logins.record_login,
     "cold": cold.apply,
     "reset_request_count": shard_clock.reset_request_count,
+    "update_name_pointers": name_pointers.update,
 }
 _ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

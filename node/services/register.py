@@ -12,6 +12,7 @@ from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.accounts import login_state, logins, mailboxes
 from mailraft.node.services.accounts.accounts import AccountHandler
+from mailraft.node.services.accounts.name_lookup import NameLookupHandler
 from mailraft.node.services.base import (
     BoundService,
     HandlerWrapper,
@@ -61,8 +62,9 @@ def create_services(
     steps = ReadScheduler()
     runner = QueryRunner(steps, query_cache or QueryCache(), index)
     structures = StructureService()
+    accounts = AccountHandler()
     services = [
-        bind_service("AccountService", AccountHandler()),
+        bind_service("AccountService", accounts),
         bind_service("MailboxService", mailboxes, MailboxReadHandler(runner), recoverable),
         bind_service(
             "MessageService",
@@ -88,7 +90,13 @@ def create_services(
         bind_service("BlobService", blobs, structures, UploadHandler()),
         bind_service("DisplayService", DisplayHandler(structures)),
         bind_service("DocumentService", document_reads, document_writes),
-        bind_service("LoginService", logins, login_state, logins.PasswordCheckHandler()),
+        bind_service(
+            "LoginService",
+            logins,
+            login_state,
+            logins.PasswordCheckHandler(),
+            NameLookupHandler(accounts),
+        ),
         bind_service("SessionService", SessionRelay(node, stopping)),
     ]
     return [

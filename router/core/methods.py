@@ -42,7 +42,7 @@ class Duration(enum.Enum):
 # A mutation that names at most this many messages can be batched.
 SMALL_CHANGE_MAX = 16
 # These reads are LINEARIZABLE by default, so they must never fall back to a weaker level.
-_STRICT_READS = ("CheckPassword", "GetAlias", "ListAliases", "WaitCommitted")
+_STRICT_READS = ("CheckPassword", "GetAlias", "ListAliases", "LookUpName", "WaitCommitted")
 
 
 @dataclass(frozen=True, slots=True, eq=False)

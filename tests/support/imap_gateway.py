@@ -90,6 +90,7 @@ async def run_single_node(data_dir: Path, feature_level: int | None = None) -> A
     node = NodeServer(options=options, maps=ClusterMaps(cluster_map, 1))
     cluster_map.nodes[0].address = await node.start()
     try:
+        await node.name_pointers.run_round()
         yield cluster_map.nodes[0].address
     finally:
         await node.stop(0.1)

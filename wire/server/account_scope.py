@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
-from mailraft.v1 import batch_pb2, delivery_pb2
+from mailraft.v1 import batch_pb2, delivery_pb2, login_pb2
 from mailraft.wire import errors, limits, method_policies
 
 URI_PREFIX = "mailraft:accounts/"
@@ -128,7 +128,8 @@ def _identity(response: Any) -> Any:
 
 def _check(method: str, request: Any, accounts: AccountScope) -> None:
     account_id = getattr(request, "account_id", None)
-    if account_id is not None:
+    # The spellings of a name are the names of other accounts.
+    if account_id is not None and not isinstance(request, login_pb2.LookUpNameRequest):
         accounts.check(account_id)
     elif method not in _ACCOUNT_INDEPENDENT_PATHS and not method.startswith("/grpc."):
         raise errors.AccountNotAllowedError(

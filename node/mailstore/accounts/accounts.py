@@ -5,7 +5,7 @@ from __future__ import annotations
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.accounts import account_delete, logins, mailbox_change
+from mailraft.node.mailstore.accounts import account_delete, logins, mailbox_change, name_pointers
 from mailraft.node.mailstore.accounts.account_change import (
     AccountChange,
     account_key_prefix,
@@ -42,6 +42,7 @@ def create_account(
         raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an alias with this name already exists"
         )
+    name_pointers.check_round(context, command.pointer_round)
     tombstone = account_delete.read_tombstone(context.txn, prefix)
     if alias is not None:
         context.txn.delete(alias_key)

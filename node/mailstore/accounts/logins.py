@@ -13,6 +13,7 @@ from itertools import islice
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.accounts import name_pointers
 from mailraft.node.mailstore.accounts.account_change import (
     account_key_prefix,
     account_not_found_error,
@@ -97,6 +98,7 @@ def set_alias(context: CommandContext, command: command_pb2.SetAlias) -> command
         raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this name already exists"
         )
+    name_pointers.check_round(context, command.pointer_round)
     put_alias(context, command.account_id, command.targets)
     return _make_reply()
 

@@ -14,6 +14,7 @@ from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts.logins import check_alias_targets
 from mailraft.node.services.accounts.usage import UsageCalculator
 from mailraft.node.services.base import HandlerCall, ResponseBudget
+from mailraft.node.services.names.pointers import prepare_name
 from mailraft.node.services.reading import documents
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import account_pb2 as pb
@@ -65,6 +66,7 @@ class AccountHandler:
             policy = call.node.policy()
             action.quota_bytes = policy.default_max_bytes
             action.quota_messages = policy.default_max_messages
+        action.pointer_round = await prepare_name(call.node, request.account_id, call.deadline_s)
         result = await mutations.commit_action(
             request, call, "create_account", action, request_fingerprint=fingerprint
         )
@@ -94,19 +96,21 @@ class AccountHandler:
                 if deleted_ms := queries.deletion_time_ms(view, request.account_id):
                     rejection.metadata["deleted_time_ms"] = str(deleted_ms)
             raise
-        record = await self._usage.read_account(snapshot.replica, request.account_id, call)
+        account, state = await self.describe(snapshot.replica, request.account_id, call)
         # Counting the usage may have let the replica apply more entries.
         snapshot.served.index = snapshot.replica.applied_index
-        deleted_ms = queries.deletion_time_ms(snapshot.replica.view, request.account_id)
-        account = convert.to_account(request.account_id, record)
-        account.predecessor_deleted_time_ms = deleted_ms
-        account.last_login_time_ms = logins.get_last_login_ms(
-            snapshot.replica.view, request.account_id
-        )
-        documents.add_summary(account, snapshot.replica.view, record)
-        return pb.GetAccountResponse(
-            state=convert.to_state_token(record), served=snapshot.served, account=account
-        )
+        return pb.GetAccountResponse(state=state, served=snapshot.served, account=account)
+
+    async def describe(
+        self, replica: Replica, account_id: str, call: HandlerCall
+    ) -> tuple[pb.Account, str]:
+        """Return an account with all of its fields and its state, or raise ACCOUNT_NOT_FOUND."""
+        record = await self._usage.read_account(replica, account_id, call)
+        account, view = convert.to_account(account_id, record), replica.view
+        account.predecessor_deleted_time_ms = queries.deletion_time_ms(view, account_id)
+        account.last_login_time_ms = logins.get_last_login_ms(view, account_id)
+        documents.add_summary(account, view, record)
+        return account, convert.to_state_token(record)
 
     async def UpdateAccount(
         self, request: pb.UpdateAccountRequest, call: HandlerCall

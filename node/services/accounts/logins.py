@@ -18,6 +18,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts.login_state import LastLoginWriter
 from mailraft.node.services.base import HandlerCall, ResponseBudget
+from mailraft.node.services.names.pointers import prepare_name
 from mailraft.node.services.writing import mutations
 from mailraft.passwords import hashes as passwords
 from mailraft.v1 import common_pb2
@@ -120,7 +121,7 @@ class PasswordCheckHandler:
     ) -> pb.CheckPasswordResponse:
         validate.check_account_id(request.account_id)
         validate.check_size(request.password, "password", passwords.PASSWORD_MAX_BYTES)
-        view, served = await _read_shard_for_name(request, call)
+        view, served = await read_shard_for_name(request, call)
         if incarnation := request.read_options.incarnation:
             incarnations.check(view, request.account_id, validate.parse_incarnation(incarnation))
         hashes = {name: each.hash for name, each in logins.list_passwords(view, request.account_id)}
@@ -249,7 +250,12 @@ async def SetAlias(request: pb.SetAliasRequest, call: HandlerCall) -> pb.SetAlia
             "write_options.if_in_state", "must be empty because an alias has no state token"
         )
     action = command_pb2.SetAlias(account_id=request.account_id, targets=targets)
-    result = await mutations.commit_action(request, call, "set_alias", action)
+    # The round is not part of the fingerprint, because it may change before a retry.
+    fingerprint = mutations.fingerprint_action("set_alias", action)
+    action.pointer_round = await prepare_name(call.node, request.account_id, call.deadline_s)
+    result = await mutations.commit_action(
+        request, call, "set_alias", action, request_fingerprint=fingerprint
+    )
     return pb.SetAliasResponse(served=result.served)
 
 
@@ -266,9 +272,9 @@ async def DeleteAlias(request: pb.DeleteAliasRequest, call: HandlerCall) -> pb.D
 
 async def GetAlias(request: pb.GetAliasRequest, call: HandlerCall) -> pb.GetAliasResponse:
     validate.check_account_id(request.account_id)
-    view, served = await _read_shard_for_name(request, call)
+    view, served = await read_shard_for_name(request, call)
     record = logins.get_alias(view, request.account_id)
-    return pb.GetAliasResponse(served=served, alias=_to_alias(request.account_id, record))
+    return pb.GetAliasResponse(served=served, alias=to_alias(request.account_id, record))
 
 
 async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.ListAliasesResponse:
@@ -285,7 +291,7 @@ async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.L
     for key, name, record in logins.scan_aliases(
         view, after, validate.resolve_page_size(request.page_size)
     ):
-        alias = _to_alias(name, record)
+        alias = to_alias(name, record)
         if not budget.take(alias.ByteSize()):
             break
         response.aliases.append(alias)
@@ -295,8 +301,8 @@ async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.L
     return response
 
 
-async def _read_shard_for_name(
-    request: pb.CheckPasswordRequest | pb.GetAliasRequest, call: HandlerCall
+async def read_shard_for_name(
+    request: pb.CheckPasswordRequest | pb.GetAliasRequest | pb.LookUpNameRequest, call: HandlerCall
 ) -> tuple[View, common_pb2.Served]:
     """Return a view of the shard that the requested name maps to. No account needs to exist."""
     return await _read_replica(
@@ -318,5 +324,5 @@ async def _read_replica(
     return point.view, read_levels.make_served(replica, point, call)
 
 
-def _to_alias(name: str, record: record_pb2.AliasRecord) -> pb.Alias:
+def to_alias(name: str, record: record_pb2.AliasRecord) -> pb.Alias:
     return pb.Alias(name=name, targets=record.targets, created_time_ms=record.created_ms)

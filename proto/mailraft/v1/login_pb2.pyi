@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.v1 import account_pb2 as _account_pb2
 from mailraft.v1 import common_pb2 as _common_pb2
 import builtins as _builtins
 import sys
@@ -745,6 +746,94 @@ class GetAliasResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetAliasResponse: _TypeAlias = GetAliasResponse  # noqa: Y015
+
+@_typing.final
+class LookUpNameRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    """The folded local part of an address, such as `hugo`, or `@domain` for a catch-all. A folded
+    name is unquoted, case-folded and in NFC, and its domain is in ASCII.
+    """
+    address: _builtins.str
+    """A folded address with that local part, such as `hugo@example.org`, whose spellings are also
+    returned. It may be empty, and has at most 4,096 bytes.
+    """
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "address", b"address", "read_options", b"read_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LookUpNameRequest: _TypeAlias = LookUpNameRequest  # noqa: Y015
+
+@_typing.final
+class LookUpNameResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    ALIAS_FIELD_NUMBER: _builtins.int
+    DELETED_TIME_MS_FIELD_NUMBER: _builtins.int
+    NAME_SPELLINGS_FIELD_NUMBER: _builtins.int
+    ADDRESS_SPELLINGS_FIELD_NUMBER: _builtins.int
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    """The state of the account, if there is one."""
+    deleted_time_ms: _builtins.int
+    """When an account with the requested name was last deleted, or 0."""
+    complete: _builtins.bool
+    """False if spellings may be missing: below feature level 5, shortly after an upgrade or a forced
+    recovery, and for a name with more than 32 spellings.
+    """
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def account(self) -> _account_pb2.Account: ...
+    @_builtins.property
+    def alias(self) -> Global___Alias: ...
+    @_builtins.property
+    def name_spellings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The other names of accounts and aliases that fold to account_id. Some may not exist any more."""
+
+    @_builtins.property
+    def address_spellings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The same for the address, including the address itself."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        account: _account_pb2.Account | None = ...,
+        alias: Global___Alias | None = ...,
+        deleted_time_ms: _builtins.int = ...,
+        name_spellings: _abc.Iterable[_builtins.str] | None = ...,
+        address_spellings: _abc.Iterable[_builtins.str] | None = ...,
+        complete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "alias", b"alias", "owner", b"owner", "served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "address_spellings", b"address_spellings", "alias", b"alias", "complete", b"complete", "deleted_time_ms", b"deleted_time_ms", "name_spellings", b"name_spellings", "owner", b"owner", "served", b"served", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_owner: _TypeAlias = _typing.Literal["account", "alias"]  # noqa: Y015
+    _WhichOneofArgType_owner: _TypeAlias = _typing.Literal["owner", b"owner"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_owner) -> _WhichOneofReturnType_owner | None: ...
+
+Global___LookUpNameResponse: _TypeAlias = LookUpNameResponse  # noqa: Y015
 
 @_typing.final
 class ListAliasesRequest(_message.Message):

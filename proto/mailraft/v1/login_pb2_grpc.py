@@ -95,6 +95,11 @@ class LoginServiceStub:
                 request_serializer=mailraft_dot_v1_dot_login__pb2.GetAliasRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_login__pb2.GetAliasResponse.FromString,
                 _registered_method=True)
+        self.LookUpName = channel.unary_unary(
+                '/mailraft.v1.LoginService/LookUpName',
+                request_serializer=mailraft_dot_v1_dot_login__pb2.LookUpNameRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_login__pb2.LookUpNameResponse.FromString,
+                _registered_method=True)
         self.ListAliases = channel.unary_unary(
                 '/mailraft.v1.LoginService/ListAliases',
                 request_serializer=mailraft_dot_v1_dot_login__pb2.ListAliasesRequest.SerializeToString,
@@ -200,6 +205,15 @@ class LoginServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LookUpName(self, request, context):
+        """Returns the account or alias of a name, and its spellings in another letter case or with a
+        domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
+        certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListAliases(self, request, context):
         """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
         BAD_PAGE_TOKEN.
@@ -270,6 +284,11 @@ def add_LoginServiceServicer_to_server(servicer, server):
                     servicer.GetAlias,
                     request_deserializer=mailraft_dot_v1_dot_login__pb2.GetAliasRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_login__pb2.GetAliasResponse.SerializeToString,
+            ),
+            'LookUpName': grpc.unary_unary_rpc_method_handler(
+                    servicer.LookUpName,
+                    request_deserializer=mailraft_dot_v1_dot_login__pb2.LookUpNameRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_login__pb2.LookUpNameResponse.SerializeToString,
             ),
             'ListAliases': grpc.unary_unary_rpc_method_handler(
                     servicer.ListAliases,
@@ -602,6 +621,33 @@ class LoginService:
             '/mailraft.v1.LoginService/GetAlias',
             mailraft_dot_v1_dot_login__pb2.GetAliasRequest.SerializeToString,
             mailraft_dot_v1_dot_login__pb2.GetAliasResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LookUpName(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.LoginService/LookUpName',
+            mailraft_dot_v1_dot_login__pb2.LookUpNameRequest.SerializeToString,
+            mailraft_dot_v1_dot_login__pb2.LookUpNameResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,11 @@ class LoginServiceStub:
     """Deletes an alias. Errors: ALIAS_NOT_FOUND."""
     GetAlias: _grpc.UnaryUnaryMultiCallable[_login_pb2.GetAliasRequest, _login_pb2.GetAliasResponse]
     """Returns an alias with its targets. Errors: ALIAS_NOT_FOUND."""
+    LookUpName: _grpc.UnaryUnaryMultiCallable[_login_pb2.LookUpNameRequest, _login_pb2.LookUpNameResponse]
+    """Returns the account or alias of a name, and its spellings in another letter case or with a
+    domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
+    certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+    """
     ListAliases: _grpc.UnaryUnaryMultiCallable[_login_pb2.ListAliasesRequest, _login_pb2.ListAliasesResponse]
     """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
     BAD_PAGE_TOKEN.
@@ -123,6 +128,11 @@ class LoginServiceAsyncStub(LoginServiceStub):
     """Deletes an alias. Errors: ALIAS_NOT_FOUND."""
     GetAlias: _aio.UnaryUnaryMultiCallable[_login_pb2.GetAliasRequest, _login_pb2.GetAliasResponse]  # type: ignore[assignment]
     """Returns an alias with its targets. Errors: ALIAS_NOT_FOUND."""
+    LookUpName: _aio.UnaryUnaryMultiCallable[_login_pb2.LookUpNameRequest, _login_pb2.LookUpNameResponse]  # type: ignore[assignment]
+    """Returns the account or alias of a name, and its spellings in another letter case or with a
+    domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
+    certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+    """
     ListAliases: _aio.UnaryUnaryMultiCallable[_login_pb2.ListAliasesRequest, _login_pb2.ListAliasesResponse]  # type: ignore[assignment]
     """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
     BAD_PAGE_TOKEN.
@@ -242,6 +252,17 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.GetAliasResponse, _abc.Awaitable[_login_pb2.GetAliasResponse]]:
         """Returns an alias with its targets. Errors: ALIAS_NOT_FOUND."""
+
+    @_abc_1.abstractmethod
+    def LookUpName(
+        self,
+        request: _login_pb2.LookUpNameRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_login_pb2.LookUpNameResponse, _abc.Awaitable[_login_pb2.LookUpNameResponse]]:
+        """Returns the account or alias of a name, and its spellings in another letter case or with a
+        domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
+        certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+        """
 
     @_abc_1.abstractmethod
     def ListAliases(

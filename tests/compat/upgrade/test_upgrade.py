@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,8 @@ from tests.system.faults.load import Load
 from tests.system.faults.rows import verify_run
 from tests.system.faults.test_growing_and_shrinking import p99_ms
 
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
@@ -185,6 +188,40 @@ async def test_plain_callers_during_and_after_an_upgrade(
         async with connect(address, credentials) as node:
             (result,) = await node.deliver(large, "plain")
             assert (await node.list_inbox("plain")).state == result.state
+
+
+async def test_names_are_found_during_and_after_an_upgrade(
+    cluster: VersionedCluster, operator: AdminClient
+) -> None:
+    """Names of the last release match in any letter case, also through a router of that release."""
+    names = [f"User{number}" for number in range(8)]
+
+    async def check() -> None:
+        for direct in (True, False):
+            async with AsyncClient(
+                cluster.router_address, certs=cluster.certs_folder, direct=direct, deadline_s=30
+            ) as mail:
+                find = AddressResolver(mail).find_login_account
+                found = await asyncio.gather(*(find(f"{each.lower()}@a.example") for each in names))
+                assert found == names
+
+    async def has_pointers() -> bool:
+        async with cluster.client() as mail:
+            with suppress(errors.FeatureNotEnabledError):
+                return all([(await mail.look_up_name(each.lower())).complete for each in names])
+        return False
+
+    async with cluster.client(deadline_s=30) as client:
+        for name in names:
+            await client.create_account(name)
+    for node in cluster.nodes:
+        await check()
+        await cluster.restart_with(node, TREE_PYTHON)
+    await assert_replicas_healthy(operator)
+    await operator.finalize()
+    await check()
+    await wait_until(has_pointers, 3 * COMPLETE_DEADLINE_S)
+    await check()
 
 
 async def assert_finalize_rejected(

@@ -99,7 +99,7 @@ async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -
                 assert each.startswith("PERMISSION_DENIED"), (path, account_id, each)
                 assert any(text in each for text in DENIAL_TEXTS), (path, each)
         all_accounts = "/mailraft.v1.SessionService/" in path or path.endswith(
-            ("/ListAccounts", "/ListAliases", "/ListDueDocuments", "/WatchShard")
+            ("/ListAccounts", "/ListAliases", "/ListDueDocuments", "/LookUpName", "/WatchShard")
         )
         if not all_accounts and not path.endswith("/UploadBlob"):
             for each in await collect_statuses(ports, port, path, method.input_type, OWN):
@@ -176,7 +176,9 @@ async def test_batch_checks_each_item(ports: ServingPorts, port: str) -> None:
             assert set(reasons[0::2]) == {NOT_ALLOWED}
             assert not any(reasons[1::2])
         else:
-            assert NOT_ALLOWED not in reasons
+            results = zip(request.items, reasons, strict=True)
+            denied = [item.WhichOneof("request") for item, each in results if each == NOT_ALLOWED]
+            assert denied == ["look_up_name"]  # It would reveal the names of other accounts.
 
 
 @BOTH_PORTS

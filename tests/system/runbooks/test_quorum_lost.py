@@ -37,7 +37,7 @@ async def test_runbook(site: RunbookSite) -> None:
     """
     cluster = site.cluster
     async with cluster.client(deadline_s=30) as client:
-        for account in ACCOUNTS:
+        for account in (*ACCOUNTS, "Hugo"):
             await client.create_account(account)
     options = (*commands.build_connection_options(cluster), "--store", str(site.store))
     stream = commands.BackgroundCommand(site.directory / "stream.log", "backup", "stream", *options)
@@ -74,6 +74,9 @@ async def test_runbook(site: RunbookSite) -> None:
     assert all(states[node] == cluster_pb2.NODE_STATE_REMOVED for node in LOST)
     async with cluster.client(deadline_s=30) as client:
         tally = await tally_messages(client, arriving.messages)
+        found = await client.look_up_name("hugo")
+        assert found.complete
+        assert found.name_spellings == ["Hugo"]
     print(f"\n{tally}; archived until {lost_ms - archived_ms} ms before the nodes were lost")
     print(
         "lost, in ms after the recovery point:",

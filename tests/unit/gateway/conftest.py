@@ -23,9 +23,12 @@ async def mail(tmp_path: Path) -> AsyncIterator[AsyncClient]:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[str]:
-    """Yield the address of a single-node cluster in which alice has an account."""
-    async with imap_gateway.run_single_node(tmp_path) as address:
+async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[str]:
+    """Yield the address of a single-node cluster in which alice has an account.
+
+    An indirect parameter sets its feature level.
+    """
+    async with imap_gateway.run_single_node(tmp_path, getattr(request, "param", None)) as address:
         async with AsyncClient(address, insecure=True) as client:
             await client.create_account("alice")
         yield address

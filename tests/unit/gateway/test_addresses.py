@@ -18,6 +18,7 @@ from mailraft.accounts.aliases import table as alias_table
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.wire.addresses import MailAddress, fold
+from mailraft.wire.feature_levels import LEVEL, NAME_POINTERS
 
 DOMAINS = ["example.org", "example.net", "bücher.example"]
 
@@ -54,6 +55,7 @@ def test_spellings_fold_to_one_name(spellings: tuple[str, ...]) -> None:
     assert {fold(each) for each in spellings} == {spellings[0]}
 
 
+@pytest.mark.parametrize("node", [NAME_POINTERS - 1], indirect=True)
 async def test_a_failed_listing_defers_unknown_recipients(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,6 +170,7 @@ async def test_a_bare_target_never_reaches_another_account(store: AsyncClient) -
     assert await addresses.find_destinations("sales@example.net") == (("bob", ""),)
 
 
+@pytest.mark.parametrize("node", [NAME_POINTERS - 1, LEVEL], indirect=True)
 async def test_names_match_in_any_spelling(store: AsyncClient) -> None:
     """Addresses match accounts and aliases in any letter case.
 
@@ -273,6 +276,7 @@ async def test_targets_are_checked_when_they_are_set(store: AsyncClient) -> None
     assert name == "team@example.org"
 
 
+@pytest.mark.parametrize("node", [NAME_POINTERS - 1], indirect=True)
 async def test_a_long_list_is_returned_without_looking_up_its_members(
     store: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -154,6 +154,7 @@ class Command(_message.Message):
     RECORD_LOGIN_FIELD_NUMBER: _builtins.int
     COLD_FIELD_NUMBER: _builtins.int
     RESET_REQUEST_COUNT_FIELD_NUMBER: _builtins.int
+    UPDATE_NAME_POINTERS_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
     """The ordinal of the command's first body within the entry (`body_count` is the number of its
     bodies). Both are set when the entry is built, so that applying a command never requires the
@@ -239,6 +240,8 @@ class Command(_message.Message):
     def cold(self) -> _cold_pb2.ColdCommand: ...
     @_builtins.property
     def reset_request_count(self) -> Global___ResetRequestCount: ...
+    @_builtins.property
+    def update_name_pointers(self) -> Global___UpdateNamePointers: ...
     def __init__(
         self,
         *,
@@ -277,12 +280,13 @@ class Command(_message.Message):
         record_login: Global___RecordLogin | None = ...,
         cold: _cold_pb2.ColdCommand | None = ...,
         reset_request_count: Global___ResetRequestCount | None = ...,
+        update_name_pointers: Global___UpdateNamePointers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "cold", "reset_request_count"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "cold", "reset_request_count", "update_name_pointers"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -324,6 +328,7 @@ class CreateAccount(_message.Message):
     RESTORE_EPOCH_FIELD_NUMBER: _builtins.int
     LAST_UID_VALIDITY_FIELD_NUMBER: _builtins.int
     REPLACED_ALIAS_TARGETS_FIELD_NUMBER: _builtins.int
+    POINTER_ROUND_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     quota_bytes: _builtins.int
     quota_messages: _builtins.int
@@ -335,6 +340,8 @@ class CreateAccount(_message.Message):
     (BackupService.CreateRestored).
     """
     last_uid_validity: _builtins.int
+    pointer_round: _builtins.int
+    """The round in which the proposer has stored the pointer to this name. See NamePointersRecord."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -352,10 +359,11 @@ class CreateAccount(_message.Message):
         restore_epoch: _builtins.int = ...,
         last_uid_validity: _builtins.int = ...,
         replaced_alias_targets: _abc.Iterable[_builtins.str] | None = ...,
+        pointer_round: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "last_uid_validity", b"last_uid_validity", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "replaced_alias_targets", b"replaced_alias_targets", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "attributes", b"attributes", "last_uid_validity", b"last_uid_validity", "pointer_round", b"pointer_round", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "replaced_alias_targets", b"replaced_alias_targets", "restore_epoch", b"restore_epoch", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -738,8 +746,11 @@ class SetAlias(_message.Message):
 
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
+    POINTER_ROUND_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """The name of the alias."""
+    pointer_round: _builtins.int
+    """See CreateAccount.pointer_round."""
     @_builtins.property
     def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The new targets. If the list is empty, the alias is deleted."""
@@ -749,14 +760,73 @@ class SetAlias(_message.Message):
         *,
         account_id: _builtins.str = ...,
         targets: _abc.Iterable[_builtins.str] | None = ...,
+        pointer_round: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "pointer_round", b"pointer_round", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetAlias: _TypeAlias = SetAlias  # noqa: Y015
+
+@_typing.final
+class UpdateNamePointers(_message.Message):
+    """Adds name pointers to a shard, and raises the rounds of its NamePointersRecord."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POINTERS_FIELD_NUMBER: _builtins.int
+    STARTED_ROUND_FIELD_NUMBER: _builtins.int
+    COMPLETED_ROUND_FIELD_NUMBER: _builtins.int
+    started_round: _builtins.int
+    completed_round: _builtins.int
+    @_builtins.property
+    def pointers(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamePointer]: ...
+    def __init__(
+        self,
+        *,
+        pointers: _abc.Iterable[Global___NamePointer] | None = ...,
+        started_round: _builtins.int = ...,
+        completed_round: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_round", b"completed_round", "pointers", b"pointers", "started_round", b"started_round"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateNamePointers: _TypeAlias = UpdateNamePointers  # noqa: Y015
+
+@_typing.final
+class NamePointer(_message.Message):
+    """Leads from a folded name to an account or alias, which may be in another shard or may not exist.
+    The proposer folds the name, because the result depends on the version of Unicode.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BASE_NAME_FIELD_NUMBER: _builtins.int
+    FOLDED_NAME_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    base_name: _builtins.str
+    """The name whose slot stores the pointer."""
+    folded_name: _builtins.str
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        base_name: _builtins.str = ...,
+        folded_name: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_name", b"base_name", "folded_name", b"folded_name", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NamePointer: _TypeAlias = NamePointer  # noqa: Y015
 
 @_typing.final
 class WriteDocuments(_message.Message):

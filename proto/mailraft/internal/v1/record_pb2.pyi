@@ -1349,3 +1349,34 @@ class DerivationRecord(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DerivationRecord: _TypeAlias = DerivationRecord  # noqa: Y015
+
+@_typing.final
+class NamePointersRecord(_message.Message):
+    """The progress of storing pointers to the names that already exist. Round 1 follows the upgrade to
+    feature level 5, and every forced recovery in the cluster requires another round.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    STARTED_ROUND_FIELD_NUMBER: _builtins.int
+    COMPLETED_ROUND_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    started_round: _builtins.int
+    """This round may have listed the shard's names, so a new name from an earlier round is rejected."""
+    completed_round: _builtins.int
+    """This round has stored all pointers that belong in the shard."""
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        started_round: _builtins.int = ...,
+        completed_round: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_round", b"completed_round", "format", b"format", "started_round", b"started_round"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NamePointersRecord: _TypeAlias = NamePointersRecord  # noqa: Y015

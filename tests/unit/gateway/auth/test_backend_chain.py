@@ -26,6 +26,7 @@ from mailraft.gateway.auth.logins import (
     LoginOptions,
     LoginThrottledError,
 )
+from mailraft.wire.feature_levels import NAME_POINTERS
 
 
 class FakeDirectory(Authenticator):
@@ -105,6 +106,7 @@ async def test_a_user_gets_only_the_own_account(store):
             await log_in_with_password(logins, name, "right")
 
 
+@pytest.mark.parametrize("node", [NAME_POINTERS - 1], indirect=True)
 async def test_an_outdated_name_index_creates_no_second_account(store, monkeypatch):
     """While the names cannot be listed, `dave` is not created, because `Dave` may exist."""
     logins = create_manager(store, FakeDirectory())

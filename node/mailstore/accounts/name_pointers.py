@@ -1,0 +1,56 @@
+"""The rows that lead from a folded name to its stored spellings (docs/decisions/0049).
+
+A pointer is stored before its name is created, and is never deleted. It may therefore lead nowhere,
+but a name that lacks its pointer does not exist.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import View
+from mailraft.node.engine import keys
+from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.transaction import CommandContext
+from mailraft.v1 import error_pb2
+from mailraft.wire.slots import compute_slot
+
+
+def update(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
+    """Apply an UpdateNamePointers command."""
+    action, txn = command.update_name_pointers, context.txn
+    for pointer in action.pointers:
+        txn.put(get_key(pointer), b"")
+    if action.started_round or action.completed_round:
+        record = txn.edit_or_create(keys.NAME_POINTERS_RECORD, record_pb2.NamePointersRecord)
+        record.format = rules.FORMAT
+        record.started_round = max(record.started_round, action.started_round)
+        record.completed_round = max(record.completed_round, action.completed_round)
+    return command_pb2.Reply(format=rules.FORMAT, login=command_pb2.LoginOutcome())
+
+
+def check_round(context: CommandContext, pointer_round: int) -> None:
+    """Reject a new name that may lack its pointer, if the current round may not list it either."""
+    if pointer_round < read_rounds(context.txn).started_round:
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_OVERLOADED, "the name pointers are being rebuilt; retry later"
+        )
+
+
+def read_rounds(view: View) -> record_pb2.NamePointersRecord:
+    """Return the last rounds that have started and completed in a shard."""
+    return record_pb2.NamePointersRecord.FromString(view.get(keys.NAME_POINTERS_RECORD) or b"")
+
+
+def get_key(pointer: command_pb2.NamePointer) -> bytes:
+    """Return the storage key of a pointer."""
+    return keys.name_pointer(compute_slot(pointer.base_name), pointer.folded_name, pointer.name)
+
+
+def list_spellings(view: View, base_name: str, folded: str, count: int) -> list[str]:
+    """Return at most `count` of the names to which the pointers of a folded name lead."""
+    start = keys.name_pointer(compute_slot(base_name), folded)
+    rows = islice(view.scan(start, keys.prefix_end(start)), count)
+    return [key[len(start) :].decode() for key, _ in rows]

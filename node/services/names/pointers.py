@@ -1,0 +1,148 @@
+"""Stores the pointer to each new name, and in rounds the pointers to all existing names."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final
+
+from mailraft.internal.v1.command_pb2 import NamePointer, UpdateNamePointers
+from mailraft.node.common.interfaces import GroupId
+from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.timer import Sleep
+from mailraft.node.consensus.forcing import count_forced_recoveries, history_number
+from mailraft.node.mailstore.accounts.name_pointers import read_rounds
+from mailraft.node.replica.shard import Replica
+from mailraft.node.services.base import NodeBackend
+from mailraft.node.services.cluster import Maps
+from mailraft.node.services.names.service import PAGE_NAMES, build_pointer
+from mailraft.node.services.names.shard_calls import PointerClient
+from mailraft.wire import errors, feature_levels
+from mailraft.wire.addresses import needs_pointer
+from mailraft.wire.channels import ChannelCache
+from mailraft.wire.slots import compute_slot
+
+log = logging.getLogger(__name__)
+
+POLL_S: Final = 1.0
+STEP_TIMEOUT_S: Final = 30.0
+NAMES_PER_S: Final = 5_000
+
+
+class NamePointers:
+    """Maintains the name pointers of a cluster on behalf of one node."""
+
+    def __init__(
+        self, node: NodeBackend, maps: Maps, channels: ChannelCache, throttle: Throttle
+    ) -> None:
+        self._node, self._maps, self._throttle = node, maps, throttle
+        self._client = PointerClient(node, channels)
+        self._counted_epoch, self._recoveries = -1, 0
+        # This holds the round in which each shard was scanned, so that a retry can skip it.
+        self._scanned: dict[GroupId, int] = {}
+
+    @property
+    def current_round(self) -> int:
+        """The round that the cluster requires, or 0 if its feature level allows no pointers.
+
+        A forced recovery can lose pointers, and can bring back names that never had one.
+        """
+        cluster = self._node.cluster
+        if cluster.feature_level < feature_levels.NAME_POINTERS:
+            return 0
+        if self._counted_epoch != cluster.epoch:
+            self._recoveries = sum(map(self._count_recoveries, self._list_shards()))
+            self._counted_epoch = cluster.epoch
+        return 1 + self._recoveries
+
+    def is_complete(self, replica: Replica) -> bool:
+        """Return whether a shard has all pointers that belong in it."""
+        # A forced replica serves reads before the cluster map records its recovery.
+        is_recorded = history_number(replica.applied_index) <= self._count_recoveries(replica.group)
+        return is_recorded and 0 < self.current_round <= read_rounds(replica.view).completed_round
+
+    async def prepare_name(self, name: str, deadline_s: float) -> int:
+        """Store the pointer to a name, and return the round for the command that creates it."""
+        replica = self._node.replica_for_account(name)
+        if not self.current_round:
+            return 0
+        if not replica.leadership.leading:
+            raise replica.not_leader_error()
+        # The node that has started a round may have a newer cluster map.
+        number = max(self.current_round, read_rounds(replica.view).started_round)
+        if needs_pointer(name):
+            await self._store([build_pointer(name)], deadline_s)
+        return number
+
+    async def run(self, sleep: Sleep) -> None:
+        """Run each required round while this node leads the first shard, until cancelled."""
+        while True:
+            await sleep(POLL_S)
+            first = self._node.cluster.shard_of_slot(0)
+            if any(
+                each.group == first
+                and each.leadership.leading
+                and read_rounds(each.view).completed_round < self.current_round
+                for each in self._node.replicas()
+            ):
+                try:
+                    await self.run_round()
+                except errors.MailraftError as error:
+                    log.warning("storing the pointers to existing names is postponed: %s", error)
+
+    async def run_round(self) -> None:
+        """Store the pointers to all names, and then mark every shard as complete."""
+        number, shards = self.current_round, self._list_shards()
+        if not number:
+            return
+        for shard in shards:
+            if self._scanned.get(shard) != number:
+                await self._scan_shard(shard, number)
+                self._scanned[shard] = number
+        # The first shard comes last, because its mark tells its leader that no work remains.
+        first, update = (
+            self._node.cluster.shard_of_slot(0),
+            UpdateNamePointers(completed_round=number),
+        )
+        for shard in sorted(shards, key=lambda each: each == first):
+            await self._client.write(shard, update, self._get_deadline_s())
+        log.info("the pointers to all account and alias names are stored")
+
+    async def _scan_shard(self, shard: GroupId, number: int) -> None:
+        update, after = UpdateNamePointers(started_round=number), b""
+        await self._client.write(shard, update, self._get_deadline_s())
+        while True:
+            page = await self._client.scan(shard, number, after, self._get_deadline_s())
+            await self._store(page.pointers, self._get_deadline_s())
+            if not (after := page.next_after):
+                return
+            await self._throttle.pace(0, PAGE_NAMES, NAMES_PER_S)
+
+    async def _store(self, pointers: Iterable[NamePointer], deadline_s: float) -> None:
+        updates: defaultdict[GroupId, UpdateNamePointers] = defaultdict(UpdateNamePointers)
+        for each in pointers:
+            shard = self._node.cluster.shard_of_slot(compute_slot(each.base_name))
+            updates[shard].pointers.append(each)
+        for shard, update in updates.items():
+            await self._client.write(shard, update, deadline_s)
+
+    def _list_shards(self) -> list[GroupId]:
+        return [each.id for each in self._maps.current().shards]
+
+    def _count_recoveries(self, shard: GroupId) -> int:
+        return count_forced_recoveries(self._node.cluster.configuration_version(shard))
+
+    def _get_deadline_s(self) -> float:
+        return self._node.now_s() + STEP_TIMEOUT_S
+
+
+def find_pointers(node: object) -> NamePointers | None:
+    """Return the name pointers of a node. A NodeBackend of an earlier release has none."""
+    return getattr(node, "name_pointers", None)
+
+
+async def prepare_name(node: object, name: str, deadline_s: float) -> int:
+    """Call NamePointers.prepare_name, which must precede every command that creates a name."""
+    pointers = find_pointers(node)
+    return 0 if pointers is None else await pointers.prepare_name(name, deadline_s)

@@ -1,0 +1,108 @@
+"""NamePointerService, with which nodes write the pointers of a shard and list its names."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from mailraft.internal.v1 import command_pb2, name_pointer_service_pb2_grpc
+from mailraft.internal.v1 import name_pointer_service_pb2 as pb
+from mailraft.node.common.interfaces import View
+from mailraft.node.engine import keys
+from mailraft.node.mailstore.accounts import name_pointers
+from mailraft.node.mailstore.queries import logins, queries
+from mailraft.node.replica.shard import Replica
+from mailraft.node.services import read_levels, validate
+from mailraft.node.services.base import Context, HandlerCall, NodeBackend
+from mailraft.node.services.writing import mutations
+from mailraft.wire import errors
+from mailraft.wire.addresses import fold, get_base_name, needs_pointer
+
+PAGE_NAMES: Final = 200
+FOLDED_NAME_MAX_BYTES: Final = 4_096
+ATTEMPT_TIMEOUT_S: Final = 2.0
+
+
+def build_pointer(name: str) -> command_pb2.NamePointer:
+    """Return the pointer to an account or alias."""
+    folded = fold(name)
+    return command_pb2.NamePointer(base_name=get_base_name(folded), folded_name=folded, name=name)
+
+
+class NamePointerService(name_pointer_service_pb2_grpc.NamePointerServiceServicer):
+    """Implements NamePointerService of mailraft.internal.v1, also for callers in this node."""
+
+    def __init__(self, node: NodeBackend) -> None:
+        self._node = node
+
+    async def WritePointers(
+        self, request: pb.WritePointersRequest, context: Context
+    ) -> pb.WritePointersResponse:
+        try:
+            return await self.write(request)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+
+    async def ScanNames(
+        self, request: pb.ScanNamesRequest, context: Context
+    ) -> pb.ScanNamesResponse:
+        try:
+            return await self.scan(request)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+
+    async def write(self, request: pb.WritePointersRequest) -> pb.WritePointersResponse:
+        """Commit an update, unless the local replica has applied all of it already."""
+        update, (replica, call) = request.update, self._begin(request)
+        if len(update.pointers) > PAGE_NAMES:
+            raise validate.bad_field_error("pointers", f"must have at most {PAGE_NAMES} entries")
+        for each in update.pointers:
+            validate.check_account_id(each.name)
+            validate.check_size(each.folded_name, "folded_name", FOLDED_NAME_MAX_BYTES, minimum=0)
+        if not replica.leadership.leading:
+            raise replica.not_leader_error()
+        if not _is_applied(replica.view, update):
+            command = command_pb2.Command(update_name_pointers=update)
+            mutations.unwrap_reply(await mutations.propose(replica, command, call))
+        return pb.WritePointersResponse()
+
+    async def scan(self, request: pb.ScanNamesRequest) -> pb.ScanNamesResponse:
+        """Return the pointers for one page of the names in the local replica."""
+        replica, _ = self._begin(request)
+        if replica.stopped or name_pointers.read_rounds(replica.view).started_round < request.round:
+            raise replica.lagging_error("it has not applied the start of the round")
+        page = list(islice(_scan_names(replica.view, request.after), PAGE_NAMES))
+        return pb.ScanNamesResponse(
+            pointers=[build_pointer(name) for name, _ in page if needs_pointer(name)],
+            next_after=page[-1][1] if len(page) == PAGE_NAMES else b"",
+        )
+
+    def _begin(
+        self, request: pb.WritePointersRequest | pb.ScanNamesRequest
+    ) -> tuple[Replica, HandlerCall]:
+        if request.cluster_id != self._node.cluster.cluster_id:
+            raise validate.bad_field_error("cluster_id", "must be that of this node's cluster")
+        call = HandlerCall(self._node, self._node.now_s() + ATTEMPT_TIMEOUT_S)
+        return read_levels.find_shard_replica(request.shard, 0, call), call
+
+
+def _is_applied(view: View, update: command_pb2.UpdateNamePointers) -> bool:
+    rounds = name_pointers.read_rounds(view)
+    return (
+        rounds.started_round >= update.started_round
+        and rounds.completed_round >= update.completed_round
+        and all(view.get(name_pointers.get_key(each)) is not None for each in update.pointers)
+    )
+
+
+def _scan_names(view: View, after: bytes) -> Iterator[tuple[str, bytes]]:
+    """Yield the names that follow a key, each with its key.
+
+    Deleted accounts are included, because the resolution of aliases reads their deletion times.
+    """
+    if after < keys.SHARD_ROWS:
+        yield from queries.scan_account_names(view, after[keys.ACCOUNT_HEADER_BYTES :].decode())
+        after = b""
+    for key, name, _ in logins.scan_aliases(view, after):
+        yield name, key

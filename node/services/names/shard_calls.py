@@ -1,0 +1,91 @@
+"""Sends the calls of NamePointerService to the node that can serve them for a shard."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
+
+import grpc
+
+from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1 import name_pointer_service_pb2 as pb
+from mailraft.internal.v1.name_pointer_service_pb2_grpc import NamePointerServiceStub
+from mailraft.node.common.interfaces import GroupId, Peer, get_node_number
+from mailraft.node.services.base import NodeBackend
+from mailraft.node.services.names.service import ATTEMPT_TIMEOUT_S, NamePointerService
+from mailraft.wire import errors
+from mailraft.wire.channels import ChannelCache
+
+T = TypeVar("T")
+
+RETRY_PAUSE_S: Final = 0.1
+
+
+class PointerClient:
+    """Tries the voters of a shard in turn, and raises NoLeaderError at the deadline."""
+
+    def __init__(self, node: NodeBackend, channels: ChannelCache) -> None:
+        self._node, self._channels, self._local = node, channels, NamePointerService(node)
+        self._last_nodes: dict[GroupId, int] = {}
+
+    async def write(
+        self, shard: GroupId, update: command_pb2.UpdateNamePointers, deadline_s: float
+    ) -> None:
+        """Commit an update in a shard."""
+        request = pb.WritePointersRequest(
+            cluster_id=self._node.cluster.cluster_id, shard=shard, update=update
+        )
+        await self._call("WritePointers", self._local.write, request, deadline_s)
+
+    async def scan(
+        self, shard: GroupId, number: int, after: bytes, deadline_s: float
+    ) -> pb.ScanNamesResponse:
+        """Return the pointers for a page of the names of a shard in which a round has started."""
+        request = pb.ScanNamesRequest(
+            cluster_id=self._node.cluster.cluster_id, shard=shard, round=number, after=after
+        )
+        return await self._call("ScanNames", self._local.scan, request, deadline_s)
+
+    async def _call(
+        self, method: str, local: Callable[[Any], Awaitable[T]], request: Any, deadline_s: float
+    ) -> T:
+        cause = "no node has responded"
+        try:
+            async with asyncio.timeout(deadline_s - self._node.now_s()):
+                while True:
+                    for peer in self._list_voters(request.shard):
+                        is_local = peer.node == self._node.cluster.node
+                        try:
+                            response: T = await (
+                                local(request) if is_local else self._send(peer, method, request)
+                            )
+                        except errors.MailraftError as error:
+                            cause = error.message
+                        else:
+                            self._last_nodes[request.shard] = peer.node
+                            return response
+                    await asyncio.sleep(RETRY_PAUSE_S)
+        except TimeoutError:
+            # The original error would make a router apply this shard's leader hint to another.
+            raise errors.NoLeaderError(
+                f"shard {request.shard} cannot store name pointers at present: {cause}"
+            ) from None
+
+    async def _send(self, peer: Peer, method: str, request: Any) -> Any:
+        stub = NamePointerServiceStub(self._channels.get(peer.address))
+        try:
+            return await getattr(stub, method)(request, timeout=ATTEMPT_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            raise errors.from_rpc_error(error) from None
+
+    def _list_voters(self, shard: GroupId) -> list[Peer]:
+        """Return the nodes of a shard's voters, beginning with the likely leader."""
+        cluster, likely = self._node.cluster, self._last_nodes.get(shard, 0)
+        for replica in self._node.replicas():
+            if replica.group == shard and replica.leadership.leader:
+                likely = get_node_number(replica.leadership.leader)
+        members = cluster.members(shard)
+        nodes = {likely, *map(get_node_number, members.voters if members else ())}
+        peers = (each for each in cluster.peers() if each.node in nodes)
+        return sorted(peers, key=lambda each: each.node != likely)
