@@ -41,6 +41,7 @@ class ProtocolStream:
         self._reader, self._writer, self._idle_s = reader, writer, idle_s
         self._buffer = bytearray()
         self._is_skipping_line = False
+        self._unsent = b""
 
     async def read_line(self, max_bytes: int) -> bytes:
         """Read one line, and return it without its CRLF or LF.
@@ -119,6 +120,8 @@ class ProtocolStream:
 
         Raises ConnectionClosedError if the connection ends or the idle timeout expires.
         """
+        if self._unsent:
+            await self.write(b"")
         try:
             async with asyncio.timeout(self._idle_s):
                 received = await self._reader.read(READ_BYTES)
@@ -137,12 +140,19 @@ class ProtocolStream:
         """
         if self._writer.is_closing():
             raise ConnectionClosedError
-        self._writer.write(text)
+        self._writer.write(self._unsent + text)
+        self._unsent = b""
+        if not (self._writer.transport.get_write_buffer_size() or self._writer.is_closing()):
+            return  # The socket has taken everything, so no timer is needed.
         try:
             async with asyncio.timeout(self._idle_s):
                 await self._writer.drain()
         except (TimeoutError, ConnectionError) as error:
             raise ConnectionClosedError from error
+
+    def write_later(self, text: bytes) -> None:
+        """Send bytes together with the next write, or before the next wait for input."""
+        self._unsent += text
 
     async def pause_for_tls(self) -> bool:
         """Stop reading until `start_tls`, and return whether all input so far has been consumed.

@@ -35,6 +35,7 @@ from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.mailboxes import INBOX, MailboxRef
 from mailraft.gateway.filtering.plan import DUPLICATE, Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
+from mailraft.gateway.lmtp.call_groups import CallGroups
 from mailraft.gateway.lmtp.extension import find_extension_mailbox
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.wire import errors, limits
@@ -57,8 +58,9 @@ class Deliverer:
         mail_filter: MailFilter | None,
         default_mailboxes: DefaultMailboxes | None,
         grace: QuotaGrace,
+        commits: CallGroups | None = None,
     ) -> None:
-        self.grace = grace
+        self.grace, self.commits = grace, commits or CallGroups()
         self.client, self.budget, self.mail_filter = client, budget, mail_filter
         self._resolver, self.default_mailboxes = resolver, default_mailboxes
 
@@ -124,7 +126,7 @@ class _Delivery:
         addresses: RecipientAddresses,
     ) -> None:
         self._addresses, self._default_mailboxes = addresses, deliverer.default_mailboxes
-        self._grace = deliverer.grace
+        self._grace, self._commits = deliverer.grace, deliverer.commits
         self._client, self._budget = deliverer.client, deliverer.budget
         self._filter, self._message = deliverer.mail_filter, message
         self._extension, self._recipients, self._shared = extension, recipients, shared
@@ -141,7 +143,7 @@ class _Delivery:
         await self._for_each(self._recipients, self._start)
         step = limits.RECIPIENTS_PER_DELIVERY_MAX  # Aliases may exceed the limit of one call.
         for start in range(0, len(self._inline), step):
-            async with self._budget.writes:
+            async with self._commits.join(), self._budget.writes:
                 await self._commit(bytes(self._message.content), self._inline[start : start + step])
         await self._for_each(self._filtered, self._complete_filtered)
         full = [

@@ -9,7 +9,7 @@ import asyncio
 import re
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
@@ -33,6 +33,7 @@ from mailraft.gateway.common.stream import (
 from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.filtering.plan import Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
+from mailraft.gateway.lmtp.call_groups import CallGroups
 from mailraft.gateway.lmtp.delivery import Deliverer, DeliveryResult, identify_message
 from mailraft.gateway.lmtp.envelope import EnvelopePath, parse_path
 from mailraft.gateway.lmtp.header import QUEUE_ID_PATTERN, ReceivedHeader
@@ -118,8 +119,16 @@ class Lmtp:
     ) -> None:
         self.addresses, self.name = addresses, name
         self.budget = budget
+        self.busy_sessions: set[_LmtpSession] = set()  # These have an open transaction.
+        self.lookups = CallGroups(self.busy_sessions)
         self._deliverer = Deliverer(
-            mail, addresses, budget, mail_filter, default_mailboxes, quota_grace
+            mail,
+            addresses,
+            budget,
+            mail_filter,
+            default_mailboxes,
+            quota_grace,
+            CallGroups(self.busy_sessions),
         )
         self._notifier = notifier
         self._metrics = metrics or GatewayMetrics()
@@ -254,6 +263,7 @@ class _LmtpSession:
         """Discard the envelope and the data of the current mail transaction, if there is one."""
         self._queue_id = ""
         if self._transaction is not None:
+            self._lmtp.busy_sessions.discard(self)
             self._transaction.spool.close()
             self._transaction = None
 
@@ -308,7 +318,9 @@ class _LmtpSession:
             self._transaction = _MailTransaction(
                 message, self._lmtp.budget.open(), path.envelope_id
             )
-            await self._reply("250 2.1.0 ok")
+            self._lmtp.busy_sessions.add(self)
+            # The replies to pipelined commands share a packet (RFC 2920 section 3.2).
+            self._stream.write_later(b"250 2.1.0 ok\r\n")
 
     async def _handle_rcpt(self, arguments: str) -> None:
         path, transaction = parse_path("TO", arguments), self._transaction
@@ -323,7 +335,9 @@ class _LmtpSession:
             await self._reply("452 4.5.3 too many recipients")
         elif rejection := await self._add_recipient(transaction, path):
             await self._reply(self._lmtp.refuse(transaction.message, path.address, rejection))
-        else:
+        elif len(transaction.recipients) == 1:
+            self._stream.write_later(b"250 2.1.5 ok\r\n")
+        else:  # The MTA would time out if it had to wait for many slow lookups.
             await self._reply("250 2.1.5 ok")
 
     async def _add_recipient(self, transaction: _MailTransaction, path: EnvelopePath) -> str:
@@ -334,7 +348,9 @@ class _LmtpSession:
         if _INVALID_UTF8.search(path.address):
             return UNKNOWN_USER
         try:
-            destinations = await self._lmtp.addresses.resolve(path.address)
+            # The waits would add up for a message with many recipients.
+            async with nullcontext() if transaction.recipients else self._lmtp.lookups.join():
+                destinations = await self._lmtp.addresses.resolve(path.address)
         except ExternalTargetError as error:
             return f"451 4.3.5 the MTA has to expand this alias: {error}"
         except errors.MailraftError as error:
