@@ -15,11 +15,12 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 from bench import figures
-from bench.compare import message_source
+from bench.compare import message_source, search_index
 from bench.compare.daemon import change_owner, make_directory
-from bench.compare.deferred import require_idle
+from bench.compare.deferred import IdleCost, measure_idle_cost, wait_for_deferred_work
 from bench.compare.dovecot import MAIL_USER, DovecotServer
 from bench.compare.interface import PeerServer
 from bench.compare.mail_protocols import LmtpConnection
@@ -87,6 +88,15 @@ class Case:
         return RawImapClient(address if ":" in str(address) else f"127.0.0.1:{address}", account)
 
 
+class SliceResult(NamedTuple):
+    """The rate and the CPU time per message of one slice, and both including its deferred work."""
+
+    rate: float
+    completed_rate: float
+    cpu_ms: float
+    completed_cpu_ms: float
+
+
 async def _prepare(case: Case, directory: Path) -> None:
     """Create the accounts of a case, with their mailboxes and scripts."""
     accounts, address = _list_accounts(case.kind), case.server.address
@@ -128,9 +138,9 @@ async def _require_filing(case: Case) -> None:
 
 
 async def _time_slice(
-    case: Case, source: message_source.MessageSource, slice_s: float
-) -> tuple[float, float]:
-    """Deliver for `slice_s`, and return the messages per second and the CPU ms per message."""
+    case: Case, source: message_source.MessageSource, slice_s: float, idle: IdleCost | None = None
+) -> SliceResult:
+    """Deliver for `slice_s`, and then wait for the work that the server has deferred."""
     accounts = _list_accounts(case.kind)
     port = case.server.address["lmtp"]
     connections = [await LmtpConnection.open(port) for _ in range(CONNECTIONS)]
@@ -148,18 +158,28 @@ async def _time_slice(
     start_s, start_cpu_s = time.monotonic(), cpu_s(case.server.pids())
     count = sum(await asyncio.gather(*(deliver(each, start_s + slice_s) for each in connections)))
     took_s, used_s = time.monotonic() - start_s, cpu_s(case.server.pids()) - start_cpu_s
+    # The connections stay open, so that Dovecot is not charged for ending its processes.
+    deferred = await wait_for_deferred_work(case.server, idle=idle)
     for connection in connections:
         connection.close()
-    await require_idle(case.server)
-    return count / took_s, 1000 * used_s / count
+    if not deferred.finished:
+        raise TimeoutError(f"{case.title}: the deferred work has not finished")
+    share = count / (count + CONNECTIONS)  # The untimed messages have deferred work too.
+    return SliceResult(
+        count / took_s,
+        count / (took_s + share * deferred.took_s),
+        1000 * used_s / count,
+        1000 * (used_s + share * deferred.cpu_s) / count,
+    )
 
 
 async def _measure(
     directory: Path, cases: Sequence[Case], rounds: int, slice_s: float
-) -> Mapping[Case, list[tuple[float, float]]]:
+) -> Mapping[Case, list[SliceResult]]:
     samples = defaultdict(list)
     async with AsyncExitStack() as stack:
-        for server in dict.fromkeys(case.server for case in cases):
+        servers = dict.fromkeys(case.server for case in cases)
+        for server in servers:
             stack.push_async_callback(server.stop)
             await server.start(make_directory(directory / server.name))
         sources = {
@@ -170,58 +190,88 @@ async def _measure(
             if case.kind == FILTERED:
                 await _require_filing(case)
             await _time_slice(case, sources[case], slice_s)  # This fills the caches.
+        idle = {server: await measure_idle_cost(server) for server in servers}
         for number in range(rounds):
             for case in order_for_round(cases, number):
-                samples[case].append(await _time_slice(case, sources[case], slice_s))
+                samples[case].append(
+                    await _time_slice(case, sources[case], slice_s, idle[case.server])
+                )
     return samples
+
+
+def _format_tables(
+    samples: Mapping[Case, Sequence[SliceResult]], pairs: Sequence[tuple[Case, Case]]
+) -> list[str]:
+    deferred = "including deferred work"
+    rates = [
+        {case: [each.rate for each in results] for case, results in samples.items()},
+        {case: [each.completed_rate for each in results] for case, results in samples.items()},
+    ]
+    medians = (
+        [
+            case.title,
+            *(f"{median(rate[case]):,.0f}" for rate in rates),
+            f"{median(each.cpu_ms for each in results):.2f}",
+            f"{median(each.completed_cpu_ms for each in results):.2f}",
+        ]
+        for case, results in samples.items()
+    )
+    ratios = (
+        [one.title, other.title, *(format_ratio(divide(rate[one], rate[other])) for rate in rates)]
+        for one, other in pairs
+    )
+    title = f"LMTP, {CONNECTIONS} connections"
+    return [
+        *figures.table(
+            [title, "messages/s", deferred, "server CPU per message, ms", deferred], medians
+        ),
+        "",
+        *figures.table(["rate of", "divided by that of", "ratio", deferred], ratios),
+    ]
 
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="bench sieve", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="only check that the benchmark works")
-    parser.add_argument("--against", type=Path, help="another mailraft checkout to compare with")
+    parser.add_argument("--without-index", action="store_true", help="disable the search index")
+    cases_group = parser.add_mutually_exclusive_group()
+    cases_group.add_argument(
+        "--only-rules", action="store_true", help="omit the accounts without a script"
+    )
+    cases_group.add_argument(
+        "--against", type=Path, help="another mailraft checkout to compare with"
+    )
     parser.add_argument(
         "--rounds", type=parse_rounds, help="only an even number balances the order"
     )
     parsed = parser.parse_args(arguments)
     rounds, slice_s = (2, 0.5) if parsed.quick else (parsed.rounds or ROUNDS, SLICE_S)
-    cluster, dovecot = MailraftServer(tls=True, gateway=True), DovecotServer(PIGEONHOLE_CONFIG)
+    if parsed.without_index and parsed.against:
+        parser.error("--without-index would not apply to the checkout of --against")
+    settings = search_index.DISABLED if parsed.without_index else {}
+    # Dovecot logs each delivery too.
+    cluster = MailraftServer(tls=True, gateway=True, mail_log=True, settings=settings)
+    dovecot = DovecotServer(PIGEONHOLE_CONFIG)
     if missing := dovecot.missing() or ("" if PIGEONHOLE.exists() else "dovecot-sieve"):
         raise SystemExit(f"this benchmark requires {missing}")
     peer, filtered, plain = Case(dovecot, FILTERED), Case(cluster, FILTERED), Case(cluster, PLAIN)
-    cases, pairs = [peer, filtered, plain], [(filtered, peer), (filtered, plain)]
+    cases, pairs = [peer, filtered], [(filtered, peer)]
+    if not parsed.only_rules:
+        cases.append(plain)
+        pairs.append((filtered, plain))
     if parsed.against:
-        cases.append(Case(OtherTree(parsed.against, tls=True, gateway=True), PLAIN))
+        cases.append(Case(OtherTree(parsed.against, tls=True, gateway=True, mail_log=True), PLAIN))
         pairs.append((plain, cases[-1]))
     with tempfile.TemporaryDirectory(prefix="mailraft-sieve-") as directory:
         Path(directory).chmod(0o711)
         samples = asyncio.run(_measure(Path(directory), cases, rounds, slice_s))
-    rates = {case: [rate for rate, _ in samples[case]] for case in cases}
     lines = [
         figures.format_provenance("make bench NAME=sieve"),
         f"Rounds: {rounds}. Mail: {message_source.describe()}.",
         "",
-        *figures.table(
-            [f"LMTP, {CONNECTIONS} connections", "messages/s", "server CPU per message, ms"],
-            (
-                [
-                    case.title,
-                    f"{median(rates[case]):,.0f}",
-                    f"{median(used for _, used in samples[case]):.2f}",
-                ]
-                for case in cases
-            ),
-        ),
-        "",
-        *figures.table(
-            ["rate of", "divided by that of", "ratio"],
-            (
-                [one.title, other.title, format_ratio(divide(rates[one], rates[other]))]
-                for one, other in pairs
-            ),
-        ),
+        *_format_tables(samples, pairs),
     ]
     print(*lines, sep="\n")
-    if not parsed.quick:
+    if not (parsed.quick or parsed.only_rules or parsed.without_index):
         figures.write("sieve", lines)
     return 0

@@ -62,6 +62,7 @@ class MailraftServer(PeerServer):
         nodes: int = NODES,
         tls: bool = False,
         gateway: bool = False,
+        mail_log: bool = False,
         settings: Mapping[str, int] | None = None,
     ) -> None:
         self.name = name
@@ -70,7 +71,7 @@ class MailraftServer(PeerServer):
             nodes,
             shards=nodes,
             insecure=not tls,
-            log_level=LogLevel.WARNING,
+            log_level=LogLevel.INFO if mail_log else LogLevel.WARNING,
             imap_port=0 if gateway else None,
             lmtp_port=0 if gateway else None,
         )
