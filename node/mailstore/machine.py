@@ -15,6 +15,7 @@ from mailraft.node.mailstore.accounts import (
     incarnations,
     logins,
     mailbox_change,
+    name_pointers,
 )
 from mailraft.node.mailstore.cold import commands as cold
 from mailraft.node.mailstore.documents import commands as documents
@@ -252,6 +253,7 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "split": splits.apply,
     "cold": cold.apply,
     "reset_request_count": shard_clock.reset_request_count,
+    "update_name_pointers": name_pointers.update,
 }
 # These commands also run for foreign accounts, which would otherwise block the queue or the scan.
 _MAINTENANCE_COMMANDS = frozenset({"do_chore", "derive_again"})
