@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from mailraft.cluster.control.observed import ClusterObservation, StartJobAction
-from mailraft.cluster.control.topology.mapfile import SHARDS_MAX
 from mailraft.cluster.control.topology.zones import PlacementNode
 from mailraft.internal.v1.control_pb2 import ReportResponse, UsageDistribution
 from mailraft.node.common.interfaces import (
@@ -26,6 +25,8 @@ DEFAULT_SPLIT_WRITES_PER_S = 500
 EARLY_SHARDS_PER_NODE, EARLY_SIZE_DIVISOR = 4, 64
 # A split is not worth its copy if one account has more than this fraction of the bytes or writes.
 DOMINANT_RATIO = 0.75
+# With more shards, planning and saving the map block an event loop for over 100 ms.
+AUTOMATIC_SHARDS_MAX = 1_024
 
 
 def get_size_limit(observed: ClusterObservation) -> int:
@@ -41,7 +42,7 @@ def plan_automatic_split(observed: ClusterObservation) -> StartJobAction | None:
     if (
         not observed.settings.auto_split
         or observed.uncommitted_splits
-        or len(observed.map.shards) >= SHARDS_MAX
+        or len(observed.map.shards) >= AUTOMATIC_SHARDS_MAX
         or any(each.job.spec.WhichOneof("spec") in ("move", "rebalance") for each in observed.jobs)
     ):
         return None

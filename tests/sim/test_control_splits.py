@@ -8,6 +8,7 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from tests.sim import control_scale
 from tests.sim.control_splits import GIB, SplittingWorld
 from tests.sim.test_control import HOSTS, SEED0, SEEDS, disturb, random_operator_action
 from tests.sim.watch import PropertyError
@@ -262,3 +263,8 @@ def test_a_single_node_gets_replicas_before_shards(monkeypatch):
     world.add_node()
     world.run_until(lambda: len(world.map.shards) == 3, 300, "split")
     assert [len(each.replicas) for each in world.map.shards] == [3] * 3
+
+
+def test_the_measurement_of_the_controller_runs():
+    """The simulation of large clusters keeps up with changes to the controller."""
+    assert control_scale.measure(3, 6)["raft_peers"] == 2

@@ -110,7 +110,7 @@ def make_map(
         int | None,
         typer.Option(
             min=1,
-            max=8192,
+            max=4096,
             help="Initial number of shards. Default: one per node, with automatic splits.",
         ),
     ] = None,

@@ -29,7 +29,7 @@ from mailraft.wire.slots import SLOTS
 
 _FILE_MODE = 0o666  # A map holds no secret, so the umask decides who may read it.
 REPLICATION = 3
-SHARDS_MAX = 8_192
+SHARDS_MAX = 4_096
 NODES_MAX = 4_096
 META_REPLICATION = 3
 FIRST_INCARNATION = 1

@@ -86,7 +86,7 @@ class GetClusterStatusResponse(_message.Message):
 
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.ShardStatus]:
-        """All shards sorted by ID, starting with the meta group as shard 0. At most 8,193. Digests are
+        """All shards sorted by ID, starting with the meta group as shard 0. At most 4,097. Digests are
         omitted.
         """
 
