@@ -540,10 +540,15 @@ def parse_due_position(position: bytes) -> tuple[str, str]:
 NAME_POINTERS_RECORD = _SHARD + b"\x14"
 
 
+def name_pointers(slot: int) -> bytes:
+    """Return the prefix of the name pointers in a slot."""
+    return _SHARD + b"\x15" + U16.pack(slot)
+
+
 def name_pointer(slot: int, folded: str, name: str = "") -> bytes:
     """Return the key that lists a name as a spelling of a folded name. The value is empty."""
     encoded = folded.encode()
-    return _SHARD + b"\x15" + U16.pack(slot) + U16.pack(len(encoded)) + encoded + name.encode()
+    return name_pointers(slot) + U16.pack(len(encoded)) + encoded + name.encode()
 
 
 # ---- state: cold storage -------------------------------------------------------------------------

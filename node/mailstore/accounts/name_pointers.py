@@ -13,6 +13,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
 from mailraft.wire.slots import compute_slot
@@ -21,7 +22,12 @@ from mailraft.wire.slots import compute_slot
 def update(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Apply an UpdateNamePointers command."""
     action, txn = command.update_name_pointers, context.txn
+    if action.end_slot > ownership.read_slots(txn).stop:
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_STALE_ROUTE, "the shard was split during a round"
+        )
     for pointer in action.pointers:
+        ownership.check_owned(txn, pointer.base_name)
         txn.put(get_key(pointer), b"")
     if action.started_round or action.completed_round:
         record = txn.edit_or_create(keys.NAME_POINTERS_RECORD, record_pb2.NamePointersRecord)

@@ -26,6 +26,7 @@ def prune(context: CommandContext, record: split_pb2.SplitRecord) -> None:
             record.pruned_before = _prune_accounts(context, start, stop)
             if record.pruned_before == stop:
                 context.txn.delete_range(keys.alias(first), keys.alias(end))
+                context.txn.delete_range(keys.name_pointers(first), keys.name_pointers(end))
             return
     record.phase, record.pruned_before = split_pb2.SPLIT_PHASE_UNSPECIFIED, b""
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Final
 
 from mailraft.internal.v1.command_pb2 import NamePointer, UpdateNamePointers
@@ -17,7 +18,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import NodeBackend
 from mailraft.node.services.cluster import Maps
 from mailraft.node.services.names.service import PAGE_NAMES, build_pointer
-from mailraft.node.services.names.shard_calls import PointerClient
+from mailraft.node.services.names.shard_calls import RETRY_PAUSE_S, PointerClient
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.addresses import needs_pointer
 from mailraft.wire.channels import ChannelCache
@@ -52,7 +53,11 @@ class NamePointers:
         if cluster.feature_level < feature_levels.NAME_POINTERS:
             return 0
         if self._counted_epoch != cluster.epoch:
-            self._recoveries = sum(map(self._count_recoveries, self._list_shards()))
+            # A child inherits the count of its parent, but a split loses no pointer.
+            self._recoveries = sum(
+                self._count_recoveries(each.id) - history_number(each.origin.split_index)
+                for each in self._maps.current().shards
+            )
             self._counted_epoch = cluster.epoch
         return 1 + self._recoveries
 
@@ -92,34 +97,45 @@ class NamePointers:
                     log.warning("storing the pointers to existing names is postponed: %s", error)
 
     async def run_round(self) -> None:
-        """Store the pointers to all names, and then mark every shard as complete."""
-        number, shards = self.current_round, self._list_shards()
+        """Store the pointers to all names, and then mark every shard as complete.
+
+        Raises StaleRouteError if a shard is split meanwhile. The next call includes the child.
+        """
+        number, shards = self.current_round, self._list_end_slots()
         if not number:
             return
-        for shard in shards:
+        for shard, end_slot in shards.items():
             if self._scanned.get(shard) != number:
-                await self._scan_shard(shard, number)
+                await self._scan_shard(shard, end_slot, number)
                 self._scanned[shard] = number
         # The first shard comes last, because its mark tells its leader that no work remains.
-        first, update = (
-            self._node.cluster.shard_of_slot(0),
-            UpdateNamePointers(completed_round=number),
-        )
+        first = self._node.cluster.shard_of_slot(0)
         for shard in sorted(shards, key=lambda each: each == first):
+            update = UpdateNamePointers(completed_round=number, end_slot=shards[shard])
             await self._client.write(shard, update, self._get_deadline_s())
         log.info("the pointers to all account and alias names are stored")
 
-    async def _scan_shard(self, shard: GroupId, number: int) -> None:
+    async def _scan_shard(self, shard: GroupId, end_slot: int, number: int) -> None:
         update, after = UpdateNamePointers(started_round=number), b""
         await self._client.write(shard, update, self._get_deadline_s())
         while True:
-            page = await self._client.scan(shard, number, after, self._get_deadline_s())
+            page = await self._client.scan(shard, end_slot, number, after, self._get_deadline_s())
             await self._store(page.pointers, self._get_deadline_s())
             if not (after := page.next_after):
                 return
             await self._throttle.pace(0, PAGE_NAMES, NAMES_PER_S)
 
-    async def _store(self, pointers: Iterable[NamePointer], deadline_s: float) -> None:
+    async def _store(self, pointers: Sequence[NamePointer], deadline_s: float) -> None:
+        """Store pointers, and wait for the cluster map if one of their shards has been split."""
+        while True:
+            try:
+                return await self._store_once(pointers, deadline_s)
+            except errors.StaleRouteError:
+                if self._node.now_s() + RETRY_PAUSE_S >= deadline_s:
+                    raise
+            await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def _store_once(self, pointers: Sequence[NamePointer], deadline_s: float) -> None:
         updates: defaultdict[GroupId, UpdateNamePointers] = defaultdict(UpdateNamePointers)
         for each in pointers:
             shard = self._node.cluster.shard_of_slot(compute_slot(each.base_name))
@@ -127,8 +143,10 @@ class NamePointers:
         for shard, update in updates.items():
             await self._client.write(shard, update, deadline_s)
 
-    def _list_shards(self) -> list[GroupId]:
-        return [each.id for each in self._maps.current().shards]
+    def _list_end_slots(self) -> dict[GroupId, int]:
+        """Return the shards of the cluster map, each with the slot that follows its last one."""
+        ranges = sorted(self._maps.current().slots, key=lambda each: each.last_slot)
+        return {each.shard: each.last_slot + 1 for each in ranges}
 
     def _count_recoveries(self, shard: GroupId) -> int:
         return count_forced_recoveries(self._node.cluster.configuration_version(shard))

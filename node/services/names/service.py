@@ -12,8 +12,9 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts import name_pointers
 from mailraft.node.mailstore.queries import logins, queries
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
-from mailraft.node.services import read_levels, validate
+from mailraft.node.services import read_levels, stale_routes, validate
 from mailraft.node.services.base import Context, HandlerCall, NodeBackend
 from mailraft.node.services.writing import mutations
 from mailraft.wire import errors
@@ -72,7 +73,12 @@ class NamePointerService(name_pointer_service_pb2_grpc.NamePointerServiceService
         replica, _ = self._begin(request)
         if replica.stopped or name_pointers.read_rounds(replica.view).started_round < request.round:
             raise replica.lagging_error("it has not applied the start of the round")
-        page = list(islice(_scan_names(replica.view, request.after), PAGE_NAMES))
+        slots = ownership.read_slots(replica.view)
+        if request.end_slot > slots.stop:
+            raise stale_routes.make_error(
+                self._node.cluster, replica.group, "was split during a round"
+            )
+        page = list(islice(_scan_names(replica.view, request.after, slots), PAGE_NAMES))
         return pb.ScanNamesResponse(
             pointers=[build_pointer(name) for name, _ in page if needs_pointer(name)],
             next_after=page[-1][1] if len(page) == PAGE_NAMES else b"",
@@ -92,17 +98,20 @@ def _is_applied(view: View, update: command_pb2.UpdateNamePointers) -> bool:
     return (
         rounds.started_round >= update.started_round
         and rounds.completed_round >= update.completed_round
+        and update.end_slot <= ownership.read_slots(view).stop
         and all(view.get(name_pointers.get_key(each)) is not None for each in update.pointers)
     )
 
 
-def _scan_names(view: View, after: bytes) -> Iterator[tuple[str, bytes]]:
+def _scan_names(view: View, after: bytes, slots: range) -> Iterator[tuple[str, bytes]]:
     """Yield the names that follow a key, each with its key.
 
     Deleted accounts are included, because the resolution of aliases reads their deletion times.
     """
     if after < keys.SHARD_ROWS:
-        yield from queries.scan_account_names(view, after[keys.ACCOUNT_HEADER_BYTES :].decode())
+        yield from queries.scan_account_names(
+            view, after[keys.ACCOUNT_HEADER_BYTES :].decode(), slots
+        )
         after = b""
-    for key, name, _ in logins.scan_aliases(view, after):
+    for key, name, _ in logins.scan_aliases(view, after, slots=slots):
         yield name, key

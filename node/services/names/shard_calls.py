@@ -23,7 +23,10 @@ RETRY_PAUSE_S: Final = 0.1
 
 
 class PointerClient:
-    """Tries the voters of a shard in turn, and raises NoLeaderError at the deadline."""
+    """Tries the voters of a shard in turn, and raises NoLeaderError at the deadline.
+
+    It raises StaleRouteError at once, because no voter can serve a call that a split has outdated.
+    """
 
     def __init__(self, node: NodeBackend, channels: ChannelCache) -> None:
         self._node, self._channels, self._local = node, channels, NamePointerService(node)
@@ -39,11 +42,15 @@ class PointerClient:
         await self._call("WritePointers", self._local.write, request, deadline_s)
 
     async def scan(
-        self, shard: GroupId, number: int, after: bytes, deadline_s: float
+        self, shard: GroupId, end_slot: int, number: int, after: bytes, deadline_s: float
     ) -> pb.ScanNamesResponse:
         """Return the pointers for a page of the names of a shard in which a round has started."""
         request = pb.ScanNamesRequest(
-            cluster_id=self._node.cluster.cluster_id, shard=shard, round=number, after=after
+            cluster_id=self._node.cluster.cluster_id,
+            shard=shard,
+            round=number,
+            after=after,
+            end_slot=end_slot,
         )
         return await self._call("ScanNames", self._local.scan, request, deadline_s)
 
@@ -60,6 +67,8 @@ class PointerClient:
                             response: T = await (
                                 local(request) if is_local else self._send(peer, method, request)
                             )
+                        except errors.StaleRouteError:
+                            raise
                         except errors.MailraftError as error:
                             cause = error.message
                         else:

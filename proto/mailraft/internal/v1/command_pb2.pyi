@@ -784,8 +784,11 @@ class UpdateNamePointers(_message.Message):
     POINTERS_FIELD_NUMBER: _builtins.int
     STARTED_ROUND_FIELD_NUMBER: _builtins.int
     COMPLETED_ROUND_FIELD_NUMBER: _builtins.int
+    END_SLOT_FIELD_NUMBER: _builtins.int
     started_round: _builtins.int
     completed_round: _builtins.int
+    end_slot: _builtins.int
+    """The command fails with STALE_ROUTE if a split has taken a slot below this one from the shard."""
     @_builtins.property
     def pointers(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamePointer]: ...
     def __init__(
@@ -794,10 +797,11 @@ class UpdateNamePointers(_message.Message):
         pointers: _abc.Iterable[Global___NamePointer] | None = ...,
         started_round: _builtins.int = ...,
         completed_round: _builtins.int = ...,
+        end_slot: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_round", b"completed_round", "pointers", b"pointers", "started_round", b"started_round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_round", b"completed_round", "end_slot", b"end_slot", "pointers", b"pointers", "started_round", b"started_round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -68,12 +68,15 @@ class ScanNamesRequest(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    END_SLOT_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     shard: _builtins.int
     round: _builtins.int
     """The replica must have applied the start of this round."""
     after: _builtins.bytes
     """Empty for the first page."""
+    end_slot: _builtins.int
+    """The call fails with STALE_ROUTE if a split has taken a slot below this one from the shard."""
     def __init__(
         self,
         *,
@@ -81,10 +84,11 @@ class ScanNamesRequest(_message.Message):
         shard: _builtins.int = ...,
         round: _builtins.int = ...,
         after: _builtins.bytes = ...,
+        end_slot: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cluster_id", b"cluster_id", "round", b"round", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cluster_id", b"cluster_id", "end_slot", b"end_slot", "round", b"round", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

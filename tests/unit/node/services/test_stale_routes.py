@@ -7,6 +7,7 @@ import hashlib
 import itertools
 import random
 from contextlib import aclosing
+from unittest import mock
 
 import grpc
 import pytest
@@ -15,7 +16,10 @@ from mailraft.accounts.queue import admin, entries
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.client import Ack, Client, errors
 from mailraft.client.ids import request_ids
+from mailraft.node.engine import keys
 from mailraft.node.replica.shard import Replica
+from mailraft.node.services.names.pointers import NamePointers
+from mailraft.node.services.names.shard_calls import PointerClient
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import uploads
 from mailraft.passwords.hashes import hash_password
@@ -301,3 +305,32 @@ async def test_a_rename_continues_across_a_split(nodes, mail, monkeypatch):
     [message] = (await mail.list_messages(HIGH[1], "INBOX")).messages
     assert await mail.fetch_body(HIGH[1], message.id) == RAW
     assert (await mail.get_alias(KEPT)).targets == [HIGH[1]]
+
+
+@pytest.mark.parametrize("step", ["scan", "complete"])
+async def test_name_pointers_survive_a_split(nodes, mail, monkeypatch, step):
+    """A split interrupts a round and the creation of a name, and each pointer has one owner."""
+    *existing, new = [each.title() for each in LOW[1:5] + HIGH[1:6]]
+    with mock.patch.object(NamePointers, "_store"):
+        for each in existing:
+            await mail.create_account(each)
+    pointers, gate = nodes.running[1].name_pointers, CallGate(monkeypatch)
+    gate.hold(PointerClient, "scan", lambda *_: step == "scan")
+    gate.hold(
+        PointerClient,
+        "write",
+        lambda _, __, update, ___: update.completed_round or new in str(update),
+    )
+
+    async def run_round():
+        with pytest.raises(errors.StaleRouteError):
+            await pointers.run_round()
+        await pointers.run_round()
+
+    await gate.split_during(nodes, run_round(), mail.create_account(new, deadline_s=DEADLINE_S))
+    for each in (*existing, new):
+        found = await mail.look_up_name(each.lower())
+        assert (found.complete, found.name_spellings) == (True, [each])
+    for shard, foreign in ((1, (MIDDLE, SLOTS)), (2, (0, MIDDLE))):
+        _, replica = await ManualSplit(nodes).find_leader(shard)
+        assert not list(replica.view.scan(*map(keys.name_pointers, foreign)))
