@@ -250,6 +250,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.InspectService.Hot": "operator tools work without it",
         "mailraft.internal.v1.InspectService.HotNamed": "operator tools work without it",
         "mailraft.internal.v1.InspectService.Measure": "operator tools work without it",
+        "mailraft.internal.v1.ReadLogRequest.follows_splits": "an older node has no split shard",
+        "mailraft.internal.v1.ReadShardRequest.follows_splits": "an older node has no split shard",
         "mailraft.internal.v1.InspectService.Ping": "operator tools work without it",
         "mailraft.internal.v1.SearchIndexService.ListSearchIndexes": (
             "operator tools report an older node as having no index"

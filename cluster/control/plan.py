@@ -165,7 +165,7 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
     full_nodes = [each for each in eligible if not each.witness]
     accepting = {each.id for each in full_nodes if each.can_accept}
     pinned = splits.pin_leaders(observed, current, accepting)
-    # The pinned shards come first, because a plan has room for only a few transfers.
+    # The pinned shards come first, because a plan contains only a few transfers.
     desired = pinned | _choose_shard_leaders(current | pinned, full_nodes)
     if all(nodes[0] == current[shard][0] for shard, nodes in desired.items()):
         desired |= leader_load.choose_exchange(observed, desired, accepting)

@@ -77,6 +77,7 @@ def explain_obstacle(observed: ClusterObservation, shard: GroupId) -> str:
         leader, mapped = observed.find_stable_leader(number), observed.group(number)
         if not leader or not mapped or leader.configuration.version != mapped.configuration_version:
             return f"{subject} has no leader, or its members are changing"
+    leader = observed.find_stable_leader(shard)
     assert leader is not None
     for node in (get_node_number(v) for v in leader.configuration.voters if not is_witness(v)):
         replica = observed.find_replica(node, shard)

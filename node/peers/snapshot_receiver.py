@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 # The limit on snapshots that a node receives concurrently. Each group can have only one.
 RECEIVING_MAX = 2
 # A partial snapshot is kept this long for its sender to resume it. After the shorter time, it may
-# have to make room for the snapshot of another group.
+# have to yield to the snapshot of another group.
 RESUME_S_MIN, RESUME_S_MAX = 60.0, 360.0
 EXPIRE_EVERY_S = 10.0
 # The wait for RocksDB's compaction before each table, which is shorter than the sender's timeout.

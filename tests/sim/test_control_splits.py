@@ -100,7 +100,7 @@ def test_an_impossible_split_is_rejected(shard, slot):
     [(SPLIT_PHASE_COPYING, JOB_STATE_CANCELLED), (SPLIT_PHASE_COMMITTED, JOB_STATE_SUCCEEDED)],
 )
 def test_a_dead_node_is_replaced_in_every_phase(phase, outcome):
-    """Only an uncommitted split gives way."""
+    """Only an uncommitted split is cancelled."""
     world = SplittingWorld(1, FOUR, 1)
     job, node = world.split(1), world.shard_replicas(1)[1].node_id
     world.run_to_phase(1, phase)
