@@ -109,7 +109,9 @@ def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | N
     willing = {
         number
         for number, report in observed.reports.items()
-        if report.auto_rebalance and observed.is_reachable(number)
+        # With `auto_split`, a new node must not stay empty for as long as splits follow each other.
+        if (report.auto_rebalance or observed.trends.is_rebalance_due)
+        and observed.is_reachable(number)
     }
     if not willing:
         return None

@@ -254,6 +254,17 @@ def test_a_cluster_grows_evenly_and_comes_to_rest(seed):
     assert not world.delivered
 
 
+def test_a_new_node_does_not_wait_for_a_series_of_splits():
+    """The splits would otherwise fill the old disks while the new one is empty."""
+    world = SplittingWorld(1, THREE, 4)
+    world.set_accounts(dict.fromkeys(range(0, SLOTS, 16), (GIB // 50, 0)))
+    world.change_settings(auto_split=True)
+    world.run_until(lambda: len(world.map.shards) == 5, 300, "split")
+    world.add_node()
+    world.run_until(lambda: world.sum_bytes().get(4), 900, "a replica on the new node")
+    assert len(world.map.shards) < 16
+
+
 def test_a_single_node_gets_replicas_before_shards(monkeypatch):
     """Adding the nodes is the operator's only step."""
     world = SplittingWorld(1, ("",), 1)
