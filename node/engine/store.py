@@ -439,6 +439,11 @@ class Store:
         self._generations.retire(group, generation)
         self.drop_retired()
 
+    @property
+    def has_retired(self) -> bool:
+        """Whether an obsolete copy of replica state has yet to be deleted."""
+        return self._generations.has_retired
+
     def drop_retired(self) -> None:
         """Delete the obsolete copies of replica state that no view refers to any more."""
         if not self._generations.has_retired:

@@ -8,6 +8,7 @@ moves a third of a node's data. Markers in the store let the work continue after
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import time
 
@@ -17,16 +18,22 @@ from mailraft.node.engine.store import Store
 
 log = logging.getLogger(__name__)
 
-POLL_S, RETRY_S = 10.0, 600.0
+POLL_S, RETRY_S = 10.0, 60.0
 # At this fraction of garbage, freeing one more byte would require copying nineteen.
 GARBAGE_RATIO_AFTER_REMOVAL = 0.05
 
 
 async def reclaim_dropped_replicas(store: Store, sleep: Sleep) -> None:
     """Reclaim disk space whenever the data of a replica was deleted. Runs until cancelled."""
-    is_complete = True
+    is_complete, next_collection_s = True, 0.0
     while True:
         await sleep(POLL_S if is_complete else RETRY_S)
+        store.drop_retired()
+        if store.has_retired and time.monotonic() >= next_collection_s:
+            # The traceback of a failed call can hold a view in a reference cycle, which a quiet
+            # node would not collect for hours.
+            gc.collect()
+            next_collection_s = time.monotonic() + RETRY_S
         try:
             is_complete = await reclaim_once(store)
         except (CorruptionError, DiskError) as error:

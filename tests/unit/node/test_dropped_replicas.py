@@ -86,6 +86,9 @@ async def test_a_running_node_frees_a_replica_that_has_served(
         leader = nodes.leader
         node = nodes.running[leader]
         gc.disable()
+        cycle = list(node.replicas())
+        cycle.append(cycle)
+        del cycle
         try:
             await node._runtime.run_between_steps(lambda: node._hosting.remove(SHARD))
             node.search_index.refresh()
