@@ -12,6 +12,8 @@ T = TypeVar("T")
 # Another user's command needs about ten iterations of the event loop, and a long computation runs
 # for one time slice in each of them.
 TIME_SLICE_S: Final = 0.002
+# Each of several tasks also does I/O outside its time slices, so these are shorter.
+CONTENDED_SLICE_S: Final = 0.0005
 
 
 class Pacer:
@@ -32,13 +34,21 @@ class SharedPacer(Pacer):
 
     def __init__(self) -> None:
         super().__init__()
-        self._queue = asyncio.Lock()
+        self._queue, self._waiting = asyncio.Lock(), 0
 
     async def checkpoint(self) -> None:
         """Wait behind the other tasks if the current time slice is used up."""
         if time.monotonic() >= self._slice_end_s:
-            async with self._queue:
-                await super().checkpoint()
+            self._waiting += 1
+            try:
+                async with self._queue:
+                    await super().checkpoint()
+                    if self._waiting > 1:
+                        self._slice_end_s = min(
+                            self._slice_end_s, time.monotonic() + CONTENDED_SLICE_S
+                        )
+            finally:
+                self._waiting -= 1
 
 
 async def iterate_paced(items: Iterable[T]) -> AsyncIterator[T]:

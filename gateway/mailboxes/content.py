@@ -10,6 +10,7 @@ from typing import TypeVar
 from mailraft.client import AsyncClient, MessageView, errors
 from mailraft.common.pacing import Pacer, SharedPacer
 from mailraft.gateway.mailboxes.line_ends import CrlfLayout
+from mailraft.gateway.mailboxes.read_ahead import take_turn
 from mailraft.gateway.mailboxes.section_spec import SectionSpec
 from mailraft.mime.fields import find_body
 from mailraft.mime.line_ends import convert_to_crlf
@@ -22,6 +23,7 @@ SINGLE_READ_MAX_BYTES = 256 * 1024  # A message up to this size is read in one r
 # The gateway searches this much for the end of a header. The store locates the end of a longer one.
 _HEADER_BYTES = 32 * 1024
 READ_AHEAD_BYTES = 1024 * 1024  # The largest single request for a bigger message.
+_STEP_BYTES = 64 * 1024  # Sending this much takes less than a time slice.
 
 ByteRange = tuple[int, int]
 """The offset and the length of a byte range."""
@@ -62,7 +64,16 @@ class MessageContent:
         """Return the RFC822.SIZE of the message, which counts each line ending as CRLF."""
         if self.message.crlf_size_bytes:
             return self.message.crlf_size_bytes
-        return len(await self._read_all()) if self._is_small else (await self.read_layout()).size
+        if self._is_small:
+            return len(await self._read_all())
+        # For the layout, a node must parse the whole message, and it parses one at a time.
+        summary = self.message.imap_summary
+        if self._layout is None and not summary.size_bytes:
+            page = await self._client.get_messages(
+                self._account, [self.message.id], include_imap_summaries=True
+            )
+            summary.size_bytes = sum(each.imap_summary.size_bytes for each in page.messages)
+        return summary.size_bytes or (await self.read_layout()).size
 
     async def read_structure(self) -> blob_pb2.BodyPart:
         """Return the tree of MIME parts of the message, with offsets that count CRLF line
@@ -101,9 +112,13 @@ class MessageContent:
         if self._is_small:
             yield (await self._read_all())[start : start + count]
             return
-        read_layout = await self.read_layout()
-        begin, end, skip = read_layout.to_stored_range(start, count)
-        if read_layout.as_stored:
+        size_bytes = await self.read_size()
+        as_stored = size_bytes == self.message.size_bytes
+        if as_stored or count == size_bytes:
+            begin, end, skip = start, min(start + count, self.message.size_bytes), 0
+        else:
+            begin, end, skip = (await self.read_layout()).to_stored_range(start, count)
+        if as_stored:
             async for chunk in self.iter_stored_chunks(begin, end - begin):
                 yield chunk
             return
@@ -127,8 +142,9 @@ class MessageContent:
         while start < end:
             stop = min(end, (start // READ_AHEAD_BYTES + 1) * READ_AHEAD_BYTES)
             for chunk in await self._download(start, stop):
-                await self.checkpoint()
-                yield chunk
+                for offset in range(0, len(chunk), _STEP_BYTES):
+                    await self.checkpoint()
+                    yield chunk[offset : offset + _STEP_BYTES]
             start = stop
 
     async def read_header(self) -> bytes:
@@ -220,7 +236,8 @@ class MessageContent:
             self._account, message.id, offset=begin, length=end - begin, blob_id=message.blob_id
         )
         try:
-            return [chunk async for chunk in stream]
+            async with take_turn(self._client):
+                return [chunk async for chunk in stream]
         except errors.BlobNotFoundError:
             raise errors.MessageNotFoundError from None
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import Final
+from weakref import WeakKeyDictionary
 
-from mailraft.client import Page
+from mailraft.client import AsyncClient, Page
 from mailraft.common.pacing import SharedPacer
 from mailraft.v1 import common_pb2
 from mailraft.wire import limits
@@ -16,6 +17,10 @@ DOWNLOADS_MAX: Final = 32  # This many downloads of a server can have full pages
 FULL_PAGE_BYTES: Final = limits.BODY_PAGE_MAX_BYTES
 SMALL_PAGE_BYTES: Final = limits.BODY_IN_PAGE_MAX_BYTES
 ONE_BODY_BYTES: Final = 1  # The first message of a page always fits.
+SMALL_READ_MESSAGES: Final = 100  # The metadata of this many messages needs no turn.
+LARGE_READS_MAX: Final = 2
+TURN_S: Final = 0.1
+_TURNS = WeakKeyDictionary[AsyncClient, asyncio.Semaphore]()  # Each gateway has one client.
 
 PageReader = Callable[[common_pb2.UidSet, str, int], Awaitable[Page]]
 """A function that reads a page, given its messages, its token and the bytes for its bodies."""
@@ -41,6 +46,21 @@ class DownloadBudget:
             yield FULL_PAGE_BYTES if count else SMALL_PAGE_BYTES
         finally:
             self._free += count
+
+
+@asynccontextmanager
+async def take_turn(client: AsyncClient) -> AsyncIterator[None]:
+    """Wait for the turn of a large read, so that other calls do not queue behind many of them.
+
+    A turn ends after TURN_S even if the read has not, because a read that waits for a bucket or for
+    an unavailable shard keeps no node busy.
+    """
+    turns = _TURNS.setdefault(client, asyncio.Semaphore(LARGE_READS_MAX))
+    await turns.acquire()
+    with ExitStack() as turn:
+        turn.callback(turns.release)
+        turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
+        yield
 
 
 async def iter_pages(

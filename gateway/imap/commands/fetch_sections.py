@@ -141,15 +141,17 @@ class SectionSender:
         page_bytes: int,
         consistency: Consistency = Consistency.SESSION,
     ) -> Page:
-        return await self._connection.mail.get_messages(
-            self._connection.account,
-            uid_set,
-            page_token=token,
-            view=self._view,
-            body_page_bytes=page_bytes if self._needs_bodies else 0,
-            consistency=consistency,
-            **self._summaries,
-        )
+        is_large = page_bytes > read_ahead.ONE_BODY_BYTES
+        async with read_ahead.take_turn(self._connection.mail) if is_large else nullcontext():
+            return await self._connection.mail.get_messages(
+                self._connection.account,
+                uid_set,
+                page_token=token,
+                view=self._view,
+                body_page_bytes=page_bytes if self._needs_bodies else 0,
+                consistency=consistency,
+                **self._summaries,
+            )
 
     def _split_into_batches(self, messages: Sequence[message_pb2.Message]) -> Iterator[range]:
         """Yield the indexes of the messages in groups that can be prepared in bounded memory."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Unpack
 
@@ -15,6 +16,7 @@ from mailraft.gateway.imap.mailbox.recent import MailboxKey
 from mailraft.gateway.imap.message.values import SummaryArguments
 from mailraft.gateway.mailboxes import flags, uids
 from mailraft.gateway.mailboxes.imap_errors import BadError, ByeError
+from mailraft.gateway.mailboxes.read_ahead import SMALL_READ_MESSAGES, take_turn
 from mailraft.v1 import change_pb2, common_pb2, mailbox_pb2, message_pb2
 from mailraft.wire import limits
 
@@ -257,17 +259,19 @@ class SelectedMailbox:
         **summaries: Unpack[SummaryArguments],
     ) -> AsyncIterator[Sequence[message_pb2.Message]]:
         """Yield pages with the messages in the UID ranges that still exist, in UID order."""
+        is_large = uids.count(ranges) > SMALL_READ_MESSAGES
         for uid_set in self.to_uid_sets(ranges):
             token = ""
             while True:
-                page = await mail.get_messages(
-                    self.account,
-                    uid_set,
-                    view=view,
-                    page_token=token,
-                    consistency=consistency,
-                    **summaries,
-                )
+                async with take_turn(mail) if is_large else nullcontext():
+                    page = await mail.get_messages(
+                        self.account,
+                        uid_set,
+                        view=view,
+                        page_token=token,
+                        consistency=consistency,
+                        **summaries,
+                    )
                 for message in page.messages:
                     self.record_exposed_modseq(self.get_membership(message).modseq)
                 yield page.messages

@@ -26,6 +26,7 @@ ROWS_MAX: Final = 1_000
 ROWS_OF_CONTENT_MAX: Final = limits.BODY_PAGE_MESSAGES_MAX
 # Such a table also ends once its cached values, or those that are read for it, have this size.
 TABLE_BYTES: Final = 1024 * 1024
+UNMEASURED_ROWS_MAX: Final = 64  # Measuring the cached values would slow a client's usual page.
 
 
 class MessageTable(NamedTuple):
@@ -52,7 +53,9 @@ async def read(
     remaining_uids = uids.iter_numbers(uids.subtract(ranges, selected.pending_expunges))
     batch: list[int] = []
     while batch := batch + list(islice(remaining_uids, batch_max - len(batch))):
-        count = _count_within_size(batch, selected, names) if has_large_values else len(batch)
+        count = len(batch)
+        if has_large_values and count > UNMEASURED_ROWS_MAX:
+            count = _count_within_size(batch, selected, names)
         batch, later = batch[:count], batch[count:]
         try:
             table, batch = _build_table(batch, _get_columns(selected, names)), []

@@ -136,16 +136,20 @@ async def test_responses_are_the_same_wherever_the_summaries_come_from(indexed, 
 
 @pytest.mark.slow
 async def test_stored_summaries_need_no_body(indexed, monkeypatch):
-    """This includes a message that is larger than the part of it that is searched."""
+    """This includes a message beyond the searched size, whose download then needs no parsing."""
     large = b"Content-Type: multipart/mixed; boundary=b\n\n--b\nContent-Type: image/png\n\n"
     large += b"0123456789" * 500_000 + b"\n--b\n\nlast\npart\n--b--\n"
     for each in (SAMPLES[0], large):
         await indexed.append([each])
     expected = await fetch(indexed, COMMANDS[0])
+    downloaded = await fetch(indexed, "FETCH 2 (BODY.PEEK[])")
     await indexed.index.fill()
     await indexed.stop()
     await indexed.start()
     await indexed.index.fill()
+    with monkeypatch.context() as patch:
+        patch.delattr(MessageContent, "read_layout")
+        assert await fetch(indexed, "FETCH 2 (BODY.PEEK[])") == downloaded
     monkeypatch.delattr(blob_source, "read_local")
     assert await fetch(indexed, COMMANDS[0]) == expected
 
