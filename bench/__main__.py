@@ -32,7 +32,7 @@ BENCHES = {
     "query": ("query", "a page of threads in mailboxes of up to a million messages"),
     "rehearse": ("rehearsal.day", "a day of cluster operations under load; fails on any violation"),
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
-    "search": ("search.run", "the search index: a million messages, size, cost to deliveries"),
+    "search": ("search.run", "the search index: a search in a million messages, and its size"),
     "sieve": ("sieve", "deliveries through a Sieve script, compared with Dovecot"),
     "witness": ("witness", "disk, memory and CPU time of a witness, with 5 GB of mail"),
     "written": ("written", "write amplification of the storage engine (no cluster)"),

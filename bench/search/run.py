@@ -1,4 +1,4 @@
-"""Measure the search index: a search in a million messages, its size, and its cost to deliveries.
+"""Measure the search index: a search in a million messages, and its size.
 
 The large store is built first, which takes minutes but needs no idle machine. With --dir it is
 kept: `--dir DIR --build` only builds it, or resumes that, and a later `--dir DIR` measures.
@@ -20,7 +20,7 @@ from bench.compare.deferred import require_idle
 from bench.compare.mailraft_server import MailraftServer
 from bench.compare.results import QUICK, ComparisonScale
 from bench.pairing import parse_rounds
-from bench.search import deliveries, growth
+from bench.search import growth
 from bench.search.short_mail import ShortMail
 from mailraft.client import AsyncClient
 
@@ -88,7 +88,7 @@ async def _measure(
     print(*searches, sep="\n", flush=True)
     size = await _measure_size(scratch / "real", sizes.real)
     print(size, flush=True)
-    return [*searches, "", size, "", *await deliveries.measure(scratch, scale)]
+    return [*searches, "", size]
 
 
 def main(arguments: Sequence[str]) -> int:
