@@ -50,7 +50,8 @@ def build_child_record(parent: GroupId, split: SplitRecord) -> RecordSplitAction
     """Return the action that adds a parent's child to the map, if the split is committed."""
     if split.phase != SPLIT_PHASE_COMMITTED or not split.child_voters:
         return None
-    child = _build_child(split.child, split.child_version, split.child_voters, split)
+    child = _build_child(split.child, split.child_version, split.child_voters)
+    child.origin.split_index, child.origin.split_time_ms = split.split_index, split.split_time_ms
     child.origin.parent_shard, child.origin.split_slot = parent, split.split_slot
     return RecordSplitAction(child)
 
@@ -122,7 +123,9 @@ def _find_forgotten_child(observed: ClusterObservation) -> RecordSplitAction | N
         if owner is None or not owner.HasField("split") or slot <= owner.split.last_slot:
             continue
         if leader.configuration_committed and _is_current(observed, owner):
-            child = _build_child(leader.group, members.version, members.voters, leader.split)
+            child = _build_child(leader.group, members.version, members.voters)
+            child.origin.split_index = leader.split.origin_index
+            child.origin.split_time_ms = leader.split.origin_time_ms
             child.origin.parent_shard, child.origin.split_slot = parent, slot
             return RecordSplitAction(child)
     return None
@@ -270,11 +273,8 @@ def _list_full_voters(observed: ClusterObservation, leader: ReplicaReport) -> li
     return reports
 
 
-def _build_child(
-    number: GroupId, version: int, voters: Iterable[ReplicaId], split: SplitRecord
-) -> cluster_pb2.Shard:
+def _build_child(number: GroupId, version: int, voters: Iterable[ReplicaId]) -> cluster_pb2.Shard:
     child = cluster_pb2.Shard(id=number, configuration_version=version)
-    child.origin.split_index, child.origin.split_time_ms = split.split_index, split.split_time_ms
     for each in voters:
         child.replicas.add(
             replica_id=each,

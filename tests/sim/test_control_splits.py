@@ -157,8 +157,10 @@ def test_a_forced_meta_group_learns_of_splits(phase, knows_job):
         assert all([world.split(1), world.split(2)])
         world.heal()
     parents = [each.origin.parent_shard for each in world.map.shards]
+    indexes = {each.id: each.origin.split_index for each in world.map.shards}
     world.force_meta(with_job if knows_job else without_job)
     world.heal()
+    assert indexes.items() <= {(each.id, each.origin.split_index) for each in world.map.shards}
     parents += [1] if knows_job and phase == SPLIT_PHASE_COPYING else []
     assert [each.origin.parent_shard for each in world.map.shards] == parents
     assert world.job(world.split(1)).spec.split.child_shard == 100_001

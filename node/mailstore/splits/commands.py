@@ -52,6 +52,8 @@ def build_child_row(parent: split_pb2.SplitRecord, first_slot: int, last_slot: i
         phase=split_pb2.SPLIT_PHASE_PRUNING,
         split_index=parent.split_index,
         split_time_ms=parent.split_time_ms,
+        origin_index=parent.split_index,
+        origin_time_ms=parent.split_time_ms,
     )
     return Put(keys.SPLIT, record.SerializeToString())
 

@@ -24,23 +24,23 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n mailraft/internal/v1/split.proto\x12\x14mailraft.internal.v1\"\xa4\x02\n\x0bSplitRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\nfirst_slot\x18\x02 \x01(\r\x12\x11\n\tlast_slot\x18\x03 \x01(\r\x12/\n\x05phase\x18\x04 \x01(\x0e\x32 .mailraft.internal.v1.SplitPhase\x12\r\n\x05\x63hild\x18\x05 \x01(\r\x12\x12\n\nsplit_slot\x18\x06 \x01(\r\x12\x13\n\x0bsplit_index\x18\x07 \x01(\x04\x12\x15\n\rsplit_time_ms\x18\x08 \x01(\x03\x12\x15\n\rchild_version\x18\t \x01(\x04\x12\x14\n\x0c\x63hild_voters\x18\n \x03(\x04\x12\x15\n\rpruned_before\x18\x0b \x01(\x0c\x12\x1a\n\x12retained_last_slot\x18\x0c \x01(\r\"\xc2\x01\n\x0cSplitCommand\x12\r\n\x05\x63hild\x18\x01 \x01(\r\x12\x31\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32 .mailraft.internal.v1.BeginSplitH\x00\x12\x33\n\x06\x63ommit\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.CommitSplitH\x00\x12\x10\n\x06\x63\x61ncel\x18\x04 \x01(\x08H\x00\x12\x10\n\x06\x66inish\x18\x05 \x01(\x08H\x00\x12\x0f\n\x05prune\x18\x06 \x01(\x08H\x00\x42\x06\n\x04step\" \n\nBeginSplit\x12\x12\n\nsplit_slot\x18\x01 \x01(\r\"l\n\x0b\x43ommitSplit\x12\x15\n\rchild_version\x18\x01 \x01(\x04\x12\x14\n\x0c\x63hild_voters\x18\x02 \x03(\x04\x12\x13\n\x0b\x66ork_tokens\x18\x03 \x03(\x06\x12\x1b\n\x13recorded_split_slot\x18\x04 \x01(\r\"\xa2\x01\n\nForkRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\r\n\x05\x63hild\x18\x02 \x01(\r\x12\x12\n\ngeneration\x18\x03 \x01(\r\x12\r\n\x05token\x18\x04 \x01(\x06\x12\x17\n\x0f\x63opied_families\x18\x05 \x01(\r\x12\x10\n\x08next_key\x18\x06 \x01(\x0c\x12\x14\n\x0c\x63opied_bytes\x18\x07 \x01(\x04\x12\x11\n\tis_forced\x18\x08 \x01(\x08*v\n\nSplitPhase\x12\x1b\n\x17SPLIT_PHASE_UNSPECIFIED\x10\x00\x12\x17\n\x13SPLIT_PHASE_COPYING\x10\x01\x12\x19\n\x15SPLIT_PHASE_COMMITTED\x10\x02\x12\x17\n\x13SPLIT_PHASE_PRUNING\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n mailraft/internal/v1/split.proto\x12\x14mailraft.internal.v1\"\xd2\x02\n\x0bSplitRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\x12\n\nfirst_slot\x18\x02 \x01(\r\x12\x11\n\tlast_slot\x18\x03 \x01(\r\x12/\n\x05phase\x18\x04 \x01(\x0e\x32 .mailraft.internal.v1.SplitPhase\x12\r\n\x05\x63hild\x18\x05 \x01(\r\x12\x12\n\nsplit_slot\x18\x06 \x01(\r\x12\x13\n\x0bsplit_index\x18\x07 \x01(\x04\x12\x15\n\rsplit_time_ms\x18\x08 \x01(\x03\x12\x15\n\rchild_version\x18\t \x01(\x04\x12\x14\n\x0c\x63hild_voters\x18\n \x03(\x04\x12\x15\n\rpruned_before\x18\x0b \x01(\x0c\x12\x1a\n\x12retained_last_slot\x18\x0c \x01(\r\x12\x14\n\x0corigin_index\x18\r \x01(\x04\x12\x16\n\x0eorigin_time_ms\x18\x0e \x01(\x03\"\xc2\x01\n\x0cSplitCommand\x12\r\n\x05\x63hild\x18\x01 \x01(\r\x12\x31\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32 .mailraft.internal.v1.BeginSplitH\x00\x12\x33\n\x06\x63ommit\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.CommitSplitH\x00\x12\x10\n\x06\x63\x61ncel\x18\x04 \x01(\x08H\x00\x12\x10\n\x06\x66inish\x18\x05 \x01(\x08H\x00\x12\x0f\n\x05prune\x18\x06 \x01(\x08H\x00\x42\x06\n\x04step\" \n\nBeginSplit\x12\x12\n\nsplit_slot\x18\x01 \x01(\r\"l\n\x0b\x43ommitSplit\x12\x15\n\rchild_version\x18\x01 \x01(\x04\x12\x14\n\x0c\x63hild_voters\x18\x02 \x03(\x04\x12\x13\n\x0b\x66ork_tokens\x18\x03 \x03(\x06\x12\x1b\n\x13recorded_split_slot\x18\x04 \x01(\r\"\xa2\x01\n\nForkRecord\x12\x0e\n\x06\x66ormat\x18\x01 \x01(\r\x12\r\n\x05\x63hild\x18\x02 \x01(\r\x12\x12\n\ngeneration\x18\x03 \x01(\r\x12\r\n\x05token\x18\x04 \x01(\x06\x12\x17\n\x0f\x63opied_families\x18\x05 \x01(\r\x12\x10\n\x08next_key\x18\x06 \x01(\x0c\x12\x14\n\x0c\x63opied_bytes\x18\x07 \x01(\x04\x12\x11\n\tis_forced\x18\x08 \x01(\x08*v\n\nSplitPhase\x12\x1b\n\x17SPLIT_PHASE_UNSPECIFIED\x10\x00\x12\x17\n\x13SPLIT_PHASE_COPYING\x10\x01\x12\x19\n\x15SPLIT_PHASE_COMMITTED\x10\x02\x12\x17\n\x13SPLIT_PHASE_PRUNING\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.internal.v1.split_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SPLITPHASE']._serialized_start=859
-  _globals['_SPLITPHASE']._serialized_end=977
+  _globals['_SPLITPHASE']._serialized_start=905
+  _globals['_SPLITPHASE']._serialized_end=1023
   _globals['_SPLITRECORD']._serialized_start=59
-  _globals['_SPLITRECORD']._serialized_end=351
-  _globals['_SPLITCOMMAND']._serialized_start=354
-  _globals['_SPLITCOMMAND']._serialized_end=548
-  _globals['_BEGINSPLIT']._serialized_start=550
-  _globals['_BEGINSPLIT']._serialized_end=582
-  _globals['_COMMITSPLIT']._serialized_start=584
-  _globals['_COMMITSPLIT']._serialized_end=692
-  _globals['_FORKRECORD']._serialized_start=695
-  _globals['_FORKRECORD']._serialized_end=857
+  _globals['_SPLITRECORD']._serialized_end=397
+  _globals['_SPLITCOMMAND']._serialized_start=400
+  _globals['_SPLITCOMMAND']._serialized_end=594
+  _globals['_BEGINSPLIT']._serialized_start=596
+  _globals['_BEGINSPLIT']._serialized_end=628
+  _globals['_COMMITSPLIT']._serialized_start=630
+  _globals['_COMMITSPLIT']._serialized_end=738
+  _globals['_FORKRECORD']._serialized_start=741
+  _globals['_FORKRECORD']._serialized_end=903
 # @@protoc_insertion_point(module_scope)

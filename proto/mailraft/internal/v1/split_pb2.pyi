@@ -67,6 +67,8 @@ class SplitRecord(_message.Message):
     CHILD_VOTERS_FIELD_NUMBER: _builtins.int
     PRUNED_BEFORE_FIELD_NUMBER: _builtins.int
     RETAINED_LAST_SLOT_FIELD_NUMBER: _builtins.int
+    ORIGIN_INDEX_FIELD_NUMBER: _builtins.int
+    ORIGIN_TIME_MS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     first_slot: _builtins.int
     """The shard owns no slot outside this inclusive range, whatever a cluster map says."""
@@ -88,6 +90,11 @@ class SplitRecord(_message.Message):
     """While pruning: no row of a foreign account sorts before this key."""
     retained_last_slot: _builtins.int
     """While committed: the shard still has all rows of the slots up to this one."""
+    origin_index: _builtins.int
+    """The index and the time of the commit that created this shard. Its own splits keep them, so that
+    its origin can be recorded again after a forced recovery of the meta group.
+    """
+    origin_time_ms: _builtins.int
     @_builtins.property
     def child_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -105,10 +112,12 @@ class SplitRecord(_message.Message):
         child_voters: _abc.Iterable[_builtins.int] | None = ...,
         pruned_before: _builtins.bytes = ...,
         retained_last_slot: _builtins.int = ...,
+        origin_index: _builtins.int = ...,
+        origin_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["child", b"child", "child_version", b"child_version", "child_voters", b"child_voters", "first_slot", b"first_slot", "format", b"format", "last_slot", b"last_slot", "phase", b"phase", "pruned_before", b"pruned_before", "retained_last_slot", b"retained_last_slot", "split_index", b"split_index", "split_slot", b"split_slot", "split_time_ms", b"split_time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["child", b"child", "child_version", b"child_version", "child_voters", b"child_voters", "first_slot", b"first_slot", "format", b"format", "last_slot", b"last_slot", "origin_index", b"origin_index", "origin_time_ms", b"origin_time_ms", "phase", b"phase", "pruned_before", b"pruned_before", "retained_last_slot", b"retained_last_slot", "split_index", b"split_index", "split_slot", b"split_slot", "split_time_ms", b"split_time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
