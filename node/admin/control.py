@@ -69,7 +69,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         if now_s() - self._used_s > SIZE_AGE_S:
             self._used_s = now_s()
             self._used_bytes = await asyncio.to_thread(self._store.approximate_bytes)
-        self._sizes.count(self._replicas.keys())
+        self._sizes.count({group: each.applied_index for group, each in self._replicas.items()})
         self._rates.sample(self._replicas, now_s())
         stalled = self._cold.list_problems()
         return control_pb2.ReportResponse(

@@ -6,7 +6,7 @@ at once would delay RPCs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.internal.v1.control_pb2 import UsageDistribution
@@ -17,9 +17,9 @@ from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.mailstore.splits.ownership import ALL_SLOTS
 
 # A step must block the event loop only briefly. At two steps per second, 100,000 accounts take
-# about a quarter of an hour, or four times as long while the cluster is idle.
-ACCOUNTS_PER_STEP = 50
-SPEEDUP_AFTER_SPLIT = 5  # The controller needs both new sizes for its next decision.
+# about three minutes. A shard that has not changed since its count is skipped.
+ACCOUNTS_PER_STEP = 250
+_NO_GROUP = -1
 
 
 class ShardSizes:
@@ -32,8 +32,10 @@ class ShardSizes:
         self._view = view
         self._counted: dict[GroupId, tuple[int, UsageDistribution]] = {}
         self._slots: dict[GroupId, range] = {}  # Only for shards that were part of a split.
-        self._group: GroupId = -1  # The group that is currently being counted.
+        self._group: GroupId = _NO_GROUP  # The group that is currently being counted.
         self._start = self._end = b""
+        self._queue: list[GroupId] = []  # The groups that follow in this cycle, the next one last.
+        self._indexes: dict[GroupId, int] = {}  # The applied indexes at the start of this cycle.
         self._tally = UsageTally()
 
     def get_size(self, group: GroupId) -> int:
@@ -50,32 +52,32 @@ class ShardSizes:
             return False
         self._slots[group] = slots
         self._counted.pop(group, None)
+        if self._group != group:  # The controller needs the new size for its next decision.
+            self._queue.append(self._group)
         self._start_group(group)
         return True
 
-    def count(self, groups: Collection[GroupId]) -> None:
-        """Count a few more accounts, cycling through the given groups."""
-        self._counted = {group: size for group, size in self._counted.items() if group in groups}
-        self._slots = {group: slots for group, slots in self._slots.items() if group in groups}
-        is_awaited = not self._slots.keys() <= self._counted.keys()
-        remaining, finished = ACCOUNTS_PER_STEP * (SPEEDUP_AFTER_SPLIT if is_awaited else 1), 0
-        while remaining and finished < len(groups):
-            if self._group not in groups:
-                self._start_next_group(groups)
+    def count(self, applied_indexes: Mapping[GroupId, int]) -> None:
+        """Count a few more accounts, cycling through those of the groups that have changed."""
+        self._counted = {g: size for g, size in self._counted.items() if g in applied_indexes}
+        self._slots = {g: slots for g, slots in self._slots.items() if g in applied_indexes}
+        if self._group not in applied_indexes and not self._queue:
+            changed = applied_indexes.items() - self._indexes.items()
+            due = {group for group, _ in changed} | applied_indexes.keys() - self._counted.keys()
+            self._queue, self._indexes = sorted(due, reverse=True), dict(applied_indexes)
+        for _ in range(ACCOUNTS_PER_STEP):
+            while self._group not in applied_indexes:
+                if not self._queue:
+                    self._group = _NO_GROUP
+                    return
+                self._start_group(self._queue.pop())
             try:
                 counted = self._count_one(self._view(self._group))
             except CorruptionError:  # The corruption is reported and repaired elsewhere.
                 counted = False
-            remaining -= 1
             if not counted:
-                finished += 1
                 self._counted[self._group] = self._tally.total, self._tally.summarize()
-                self._start_next_group(groups)
-
-    def _start_next_group(self, groups: Collection[GroupId]) -> None:
-        """Start counting a group that has no size yet, or else the next one in a cycle."""
-        due = [each for each in groups if each not in self._counted] or groups
-        self._start_group(min((each for each in due if each > self._group), default=min(due)))
+                self._group = _NO_GROUP
 
     def _start_group(self, group: GroupId) -> None:
         slots = self._slots.get(group, ALL_SLOTS)

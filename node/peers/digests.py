@@ -33,7 +33,7 @@ from mailraft.wire.channels import ChannelCache
 
 log = logging.getLogger(__name__)
 
-COMPARE_S = 2.0
+COMPARE_S = 2.0  # The pause between two rounds, for each GROUPS_MAX replicas.
 QUERY_TIMEOUT_S = 1.0
 # The limit on groups per request. Each adds about a kilobyte to the response.
 GROUPS_MAX = 256
@@ -61,7 +61,7 @@ class DigestExchange:
 
     async def run(self, sleep: Sleep) -> None:
         while True:
-            await sleep(COMPARE_S)
+            await sleep(COMPARE_S * max(1.0, len(self._replicas) / GROUPS_MAX))
             await self.run_round()
 
     def digests(self, group: GroupId) -> Digests:

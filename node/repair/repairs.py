@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -103,10 +104,12 @@ class RepairManager:
 
     def list_waiting_groups(self) -> list[GroupId]:
         """Return the groups whose local replica is quarantined and waits to be rebuilt."""
-        stored = {group for group, _ in self._store.groups()}
-        return [
-            each for each in self._replicas if each in stored and self._store.is_quarantined(each)
-        ]
+        waiting = []
+        for group in self._replicas:
+            with suppress(UnknownGroupError):
+                if self._store.is_quarantined(group):
+                    waiting.append(group)
+        return waiting
 
     def list_rebuilding_groups(self) -> list[GroupId]:
         """Return the groups whose local replica is being rebuilt and does not vote yet."""

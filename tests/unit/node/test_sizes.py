@@ -25,10 +25,10 @@ def test_all_accounts_are_counted_in_steps() -> None:
     """A large shard takes several steps to count, and small shards share a step."""
     shards = {0: DictView(), 1: shard(10, 20), 2: shard(*range(2 * ACCOUNTS_PER_STEP)), 7: shard()}
     sizes = ShardSizes(shards.__getitem__)
-    sizes.count(shards)
+    sizes.count(dict.fromkeys(shards, 1))
     assert (sizes.get_size(1), sizes.get_size(2)) == (32, 0)
     for _ in range(3):
-        sizes.count(shards)
+        sizes.count(dict.fromkeys(shards, 1))
     assert sizes.get_size(2) == sum(range(2 * ACCOUNTS_PER_STEP)) + 2 * ACCOUNTS_PER_STEP
 
 
@@ -36,14 +36,15 @@ def test_shards_come_and_go() -> None:
     """A removed shard is no longer reported, and a size follows changes to its shard."""
     shards = {1: shard(10), 2: shard(20)}
     sizes = ShardSizes(shards.__getitem__)
-    sizes.count(shards)
+    sizes.count(dict.fromkeys(shards, 1))
     assert (sizes.get_size(1), sizes.get_size(2)) == (11, 21)
     del shards[1]
     shards[2] = shard(20, 30)
-    sizes.count(shards)
-    sizes.count(shards)
+    sizes.count({2: 1})
+    assert sizes.get_size(2) == 21, "a shard that has applied nothing is not read again"
+    sizes.count({2: 2})
     assert (sizes.get_size(1), sizes.get_size(2)) == (0, 52)
-    sizes.count(())
+    sizes.count({})
     assert sizes.get_size(2) == 0
 
 
@@ -51,10 +52,10 @@ def test_foreign_accounts_do_not_count() -> None:
     """A split discards the count, and the next one describes only the shard's own slots."""
     shards = {1: shard(999, 9, 19, 69, 999)}
     sizes = ShardSizes(shards.__getitem__)
-    sizes.count(shards)
+    sizes.count(dict.fromkeys(shards, 1))
     assert sizes.set_slots(1, range(1, 4))
     assert sizes.get_distribution(1) is None
-    sizes.count(shards)
+    sizes.count(dict.fromkeys(shards, 1))
     assert not sizes.set_slots(1, range(1, 4))
     counted = sizes.get_distribution(1)
     assert counted is not None
