@@ -16,12 +16,15 @@ from bench.logins import create_login
 from mailraft.client import AsyncClient, Consistency, MailraftError, MessageView
 from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
+from mailraft.v1 import cluster_pb2
 
 DEADLINE_S, PAUSE_S = 60.0, 0.1
 READERS = tuple(f"reader{number}" for number in range(4))
 # This is the size of a message with a typical attachment. Such messages hold most bytes of a store.
 ATTACHMENT_BYTES = 512 * 1024
 CHECK_TASKS = 16
+_TRANSFER_LOGGED = b"action completed: transfer the leadership"
+FAULTS = "lost", "duplicated", "bounced", "stale reads"
 
 
 def get_account_name(number: int) -> str:
@@ -50,21 +53,24 @@ class SteadyLoad:
         self.write_s: dict[str, float] = defaultdict(float)
         self.loop_lag_ms: dict[str, int] = defaultdict(int)
         self.disk_bytes: dict[str, int] = defaultdict(int)  # The peak of the fullest node.
-        self.counts: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter(dict.fromkeys(("acknowledged", *FAULTS), 0))
         self._subjects: dict[str, set[str]] = defaultdict(set)  # The acknowledged mail.
+        self.elections: dict[str, int] = defaultdict(int)
+        self._terms: dict[int, int] = {}
+        self._transfers = 0
         self._numbers = itertools.count()
         self._attachment = base64.encodebytes(random.randbytes(ATTACHMENT_BYTES * 3 // 4))
 
     async def add_accounts(self, total: int) -> None:
         names = map(get_account_name, range(self.accounts, total))
-        await run_tasks(32, names, self._mail.create_account)
+        await run_tasks(64, names, self._mail.create_account)
         self.accounts = max(total, self.accounts)
 
-    async def add_mail(self, total_bytes: int) -> None:
+    async def add_mail(self, total_bytes: int, tasks: int = 2) -> None:
         """Deliver messages with attachments to random accounts until this much mail is stored."""
         count = (total_bytes - self.stored_bytes) // len(self._attachment) + 1
         accounts = (self._choose_account() for _ in range(count))
-        await run_tasks(2, accounts, lambda each: self._deliver(each, self._attachment))
+        await run_tasks(tasks, accounts, lambda each: self._deliver(each, self._attachment))
 
     @asynccontextmanager
     async def run(self) -> AsyncIterator[None]:
@@ -141,11 +147,28 @@ class SteadyLoad:
                 await asyncio.sleep(5 * PAUSE_S)
 
     async def _watch_nodes(self) -> None:
-        for node in (await self._operator.status()).nodes:
+        status = await self._operator.status()
+        self._count_elections(each.shard for each in status.shards)
+        for node in status.nodes:
             self.loop_lag_ms[self.phase] = max(self.loop_lag_ms[self.phase], node.loop_lag_ms)
             self.disk_bytes[self.phase] = max(self.disk_bytes[self.phase], node.disk_used_bytes)
         await asyncio.sleep(2.0)
 
+    def _count_elections(self, shards: Iterable[cluster_pb2.Shard]) -> None:
+        """Count the new terms, without each shard's first and those of planned transfers."""
+        for shard in shards:
+            if term := shard.leader.term:
+                known = self._terms.get(shard.id, term)
+                self._terms[shard.id] = max(known, term)
+                self.elections[self.phase] += self._terms[shard.id] - known
+        logs = self._cluster.logs_folder.glob("n*.log")
+        transfers = sum(each.read_bytes().count(_TRANSFER_LOGGED) for each in logs)
+        self.elections[self.phase] -= transfers - self._transfers
+        self._transfers = transfers
+
+    def describe_counts(self) -> str:
+        return ", ".join(f"{count:,} {name}" for name, count in self.counts.items())
+
     @property
     def has_failed(self) -> bool:
-        return any(self.counts[each] for each in ("lost", "duplicated", "bounced", "stale reads"))
+        return any(self.counts[each] for each in FAULTS)

@@ -27,7 +27,7 @@ MEGABYTES, ACCOUNTS, STEPS = 10_240, 100_000, 20
 NODES_AT_STEP = {1: 3, 6: 4, 10: 5}
 NORMAL, AFTER_KILL = "without a fault", "after a kill"
 DOWN_S, RECOVERY_S = 3.0, 20.0
-QUIET_S, SETTLE_DEADLINE_S = 45.0, 3_600.0
+QUIET_S, SETTLE_DEADLINE_S = 90.0, 3_600.0
 
 
 async def _kill_during_jobs(cluster: LocalCluster, operator: AdminClient, load: SteadyLoad) -> None:
@@ -60,7 +60,9 @@ async def _print_progress(operator: AdminClient, load: SteadyLoad) -> bool:
         f"{time.strftime('%X')} {load.accounts:,} accounts, {load.stored_bytes // MIB:,} MiB, "
         f"{len(status.shards) - 1} shards, "
         f"disks {[n.disk_used_bytes // MIB for n in status.nodes]}, "
-        f"longest write {load.write_s[NORMAL]:.1f} s, jobs {[each.activity for each in jobs[:3]]}",
+        f"longest write {load.write_s[NORMAL]:.1f} s, "
+        f"longest stall {load.loop_lag_ms[NORMAL]} ms, {load.elections[NORMAL]} elections, "
+        f"jobs {[each.activity for each in jobs[:3]]}",
         flush=True,
     )
     return bool(jobs)
@@ -78,7 +80,7 @@ async def _grow(
     busy_s = time.monotonic()
     async with asyncio.timeout(SETTLE_DEADLINE_S):
         while time.monotonic() < busy_s + QUIET_S:
-            await asyncio.sleep(QUIET_S / 3)
+            await asyncio.sleep(QUIET_S / 6)
             if await _print_progress(operator, load):
                 busy_s = time.monotonic()
 
@@ -112,9 +114,10 @@ async def _measure(directory: Path, megabytes: int) -> tuple[list[str], bool]:
         ("accounts", f"{load.accounts:,}"),
         ("mail, MiB", f"{load.stored_bytes // MIB:,}"),
         ("shards", f"{len(status.shards) - 1}"),
-        *((name, f"{count:,}") for name, count in sorted({"bounced": 0, **load.counts}.items())),
+        *((name, f"{count:,}") for name, count in load.counts.items()),
         *((f"longest write {phase}, s", f"{s:.2f}") for phase, s in load.write_s.items()),
         *((f"longest event loop stall {p}, ms", f"{ms:,}") for p, ms in load.loop_lag_ms.items()),
+        *((f"unplanned elections {phase}", f"{n:,}") for phase, n in load.elections.items()),
         ("disk of each node, MiB", " ".join(f"{each:,}" for each in disks)),
         ("largest deviation from their mean", f"{deviation:.0%}"),
     ]
@@ -127,8 +130,10 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--quick", action="store_true", help="store only 200 MiB")
     options = parser.parse_args(arguments)
     megabytes = 200 if options.quick else options.megabytes
+    provenance = figures.format_provenance("make growth")
     with tempfile.TemporaryDirectory(prefix="mailraft-growth-") as directory:
         lines, has_failed = asyncio.run(_measure(Path(directory), megabytes))
     print("\n".join(lines))
-    figures.save_report("growth", "\n".join([figures.format_provenance("make growth"), "", *lines]))
+    if megabytes == MEGABYTES and not has_failed:
+        figures.write("growth", [provenance, "", *lines])
     return int(has_failed)

@@ -1,0 +1,47 @@
+"""Measures the start time and the idle cost of three nodes with few and with many shards."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import tempfile
+import time
+from pathlib import Path
+
+from bench import figures
+from bench.harness import READY_DEADLINE_S, cpu_s, memory_mib
+from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+
+NODES, SETTLE_S, IDLE_S = 3, 10.0, 10.0
+HEADINGS = "shards", "first start, s", "restart, s", "idle CPU of a node", "memory of a node, MiB"
+
+
+async def _measure(directory: Path, shards: int) -> list[str]:
+    row = [f"{shards:,}"]
+    for is_restart in (False, True):
+        start_s = time.monotonic()
+        async with LocalCluster(directory, LocalOptions(NODES, shards)) as cluster:
+            await cluster.wait_ready(READY_DEADLINE_S)
+            row.append(f"{time.monotonic() - start_s:.1f}")
+            if is_restart:
+                pids = [cluster.pid_of(each) for each in cluster.nodes]
+                await asyncio.sleep(SETTLE_S)
+                before_s = cpu_s(pids)
+                await asyncio.sleep(IDLE_S)
+                row.append(f"{(cpu_s(pids) - before_s) / IDLE_S / NODES:.1%}")
+                row.append(f"{max(map(memory_mib, pids)):.0f}")
+    return row
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench many-shards", description=__doc__)
+    parser.add_argument("--quick", action="store_true", help="start only 16 shards")
+    is_quick, rows = parser.parse_args(arguments).quick, []
+    for shards in (16,) if is_quick else (16, 1_024):
+        with tempfile.TemporaryDirectory(prefix="mailraft-many-shards-") as directory:
+            rows.append(asyncio.run(_measure(Path(directory), shards)))
+    lines = [figures.format_provenance("make many-shards"), "", *figures.table(HEADINGS, rows)]
+    print("\n".join(lines))
+    if not is_quick:
+        figures.write("many-shards", lines)
+    return 0
