@@ -12,8 +12,6 @@ from mailraft.node.mailstore.accounts import account_delete
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.wire.slots import SLOTS
 
-_ACCOUNT_COST = 4  # An empty account takes about as long as this many messages.
-
 
 def prune(context: CommandContext, record: split_pb2.SplitRecord) -> None:
     """Delete some foreign accounts, and record the progress or the end of the phase in `record`."""
@@ -44,7 +42,7 @@ def _prune_accounts(context: CommandContext, start: bytes, stop: bytes) -> bytes
         prefixes.append(prefix)
         budget = account_delete.release_references(context, prefix, budget)
         if budget > 0:
-            position, budget = keys.prefix_end(prefix), budget - _ACCOUNT_COST
+            position, budget = keys.prefix_end(prefix), budget - 1
         else:  # Until the next step, the account is like any other that is being deleted.
             tombstone = record_pb2.AccountTombstone(format=rules.FORMAT, clearing=True)
             txn.put(keys.tombstone(prefix), tombstone)
