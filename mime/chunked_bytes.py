@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
+from mailraft.mime.line_ends import BARE_LF
+
 # Two chunks are cached: the one being read, and the next one for lookahead.
 _CACHED_CHUNKS_MAX: Final = 2
 _CR, _LF = b"\r\n"
@@ -76,8 +78,9 @@ class ChunkedBytes:
         """Count the LFs in a range that do not follow a CR, which may precede the range."""
         count, previous_byte = 0, self.read_byte(begin - 1) if begin else _LF
         for _, chunk, first, last in self._iter_overlaps(begin, end):
-            count += chunk.count(b"\n", first, last) - chunk.count(b"\r\n", first, last)
-            count -= previous_byte == _CR and chunk[first] == _LF
+            if BARE_LF.search(chunk, first, last):
+                count += chunk.count(b"\n", first, last) - chunk.count(b"\r\n", first, last)
+                count -= previous_byte == _CR and chunk[first] == _LF
             previous_byte = chunk[last - 1]
         return count
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 # Most messages have none, and this search takes a third of the time of a conversion.
-_BARE_LF = re.compile(rb"\n(?<!\r\n)")
+BARE_LF = re.compile(rb"\n(?<!\r\n)")
 
 
 def convert_to_crlf(stored: bytes, before: bytes = b"") -> bytes:
@@ -13,7 +13,7 @@ def convert_to_crlf(stored: bytes, before: bytes = b"") -> bytes:
 
     To convert a message in chunks, pass the last byte of the previous chunk as `before`.
     """
-    if not _BARE_LF.search(stored):
+    if not BARE_LF.search(stored):
         return stored
     converted = stored.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
     return converted[1:] if before == b"\r" and stored.startswith(b"\n") else converted
@@ -21,6 +21,6 @@ def convert_to_crlf(stored: bytes, before: bytes = b"") -> bytes:
 
 def crlf_size(raw: bytes) -> int:
     """Return the size that the bytes have after each bare LF is converted to CRLF."""
-    if not _BARE_LF.search(raw):
+    if not BARE_LF.search(raw):
         return len(raw)
     return len(raw) + raw.count(b"\n") - raw.count(b"\r\n")
