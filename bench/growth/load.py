@@ -18,7 +18,7 @@ from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2
 
-DEADLINE_S, PAUSE_S = 60.0, 0.1
+DEADLINE_S, PAUSE_S = 60.0, 0.25
 READERS = tuple(f"reader{number}" for number in range(4))
 # This is the size of a message with a typical attachment. Such messages hold most bytes of a store.
 ATTACHMENT_BYTES = 512 * 1024
@@ -59,11 +59,12 @@ class SteadyLoad:
         self._terms: dict[int, int] = {}
         self._transfers = 0
         self._numbers = itertools.count()
-        self._attachment = base64.encodebytes(random.randbytes(ATTACHMENT_BYTES * 3 // 4))
+        encoded = base64.encodebytes(random.randbytes(ATTACHMENT_BYTES * 3 // 4))
+        self._attachment = encoded.replace(b"\n", b"\r\n")
 
     async def add_accounts(self, total: int) -> None:
         names = map(get_account_name, range(self.accounts, total))
-        await run_tasks(64, names, self._mail.create_account)
+        await run_tasks(12, names, self._mail.create_account)
         self.accounts = max(total, self.accounts)
 
     async def add_mail(self, total_bytes: int, tasks: int = 2) -> None:
@@ -144,7 +145,7 @@ class SteadyLoad:
                     await imap.run_command("APPEND INBOX", raw)
                 _, bodies = await imap.run_command("UID FETCH * (BODY.PEEK[])")
                 self.counts["stale reads"] += bodies != [raw]
-                await asyncio.sleep(5 * PAUSE_S)
+                await asyncio.sleep(2 * PAUSE_S)
 
     async def _watch_nodes(self) -> None:
         status = await self._operator.status()

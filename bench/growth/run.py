@@ -27,7 +27,22 @@ MEGABYTES, ACCOUNTS, STEPS = 10_240, 100_000, 20
 NODES_AT_STEP = {1: 3, 6: 4, 10: 5}
 NORMAL, AFTER_KILL = "without a fault", "after a kill"
 DOWN_S, RECOVERY_S = 3.0, 20.0
-QUIET_S, SETTLE_DEADLINE_S = 90.0, 3_600.0
+BETWEEN_JOBS_S, QUIET_S, SETTLE_DEADLINE_S = 4.0, 90.0, 3_600.0
+
+
+def _is_copying(job: job_pb2.Job) -> bool:
+    is_running = job.state == job_pb2.JOB_STATE_RUNNING and job.progress.steps_done < 2
+    return is_running and job.spec.WhichOneof("spec") in ("split", "move")
+
+
+async def _wait_for_copies(operator: AdminClient) -> None:
+    """Let the controller keep up, as it would with mail that arrives over months."""
+    busy_s = time.monotonic()
+    async with asyncio.timeout(SETTLE_DEADLINE_S):
+        while time.monotonic() < busy_s + BETWEEN_JOBS_S:
+            await asyncio.sleep(1.0)
+            if any(map(_is_copying, await operator.jobs(open_only=True))):
+                busy_s = time.monotonic()
 
 
 async def _kill_during_jobs(cluster: LocalCluster, operator: AdminClient, load: SteadyLoad) -> None:
@@ -38,8 +53,7 @@ async def _kill_during_jobs(cluster: LocalCluster, operator: AdminClient, load: 
         with suppress(MailraftError):
             for job in await operator.jobs(open_only=True) if len(cluster.nodes) > 3 else ():
                 kind = job.spec.WhichOneof("spec") or ""
-                is_copying = job.state == job_pb2.JOB_STATE_RUNNING and job.progress.steps_done < 2
-                if kind not in remaining or not is_copying:
+                if kind not in remaining or not _is_copying(job):
                     continue
                 if node := await cluster.leader_of(getattr(job.spec, kind).shard):
                     print(f"killing n{node} during a {kind}: {job.activity}", flush=True)
@@ -76,6 +90,7 @@ async def _grow(
         await load.add_mail(megabytes * MIB * step // STEPS)
         while len(cluster.nodes) < NODES_AT_STEP.get(step, 0):
             await cluster.grow()
+        await _wait_for_copies(operator)
         await _print_progress(operator, load)
     busy_s = time.monotonic()
     async with asyncio.timeout(SETTLE_DEADLINE_S):
