@@ -524,10 +524,10 @@ class RaftHost:
         return incoming.build_ack(environment.now)
 
     def _add_heartbeats(self, frames: FrameBuilder) -> None:
+        idle_s = self._settings.get_idle_heartbeat_s(len(self._peers.up))
         for peer, outgoing in sorted(self._peers.outgoing.items()):
             if self._peers.led_changed:
                 outgoing.update(self._groups_led_on(peer))
-            idle_s = self._settings.idle_heartbeat_s
             if peer in self._peers.up and outgoing.is_due(environment.now, idle_s):
                 frames.control_frame(peer).heartbeat.CopyFrom(
                     outgoing.build_heartbeat(environment.now)

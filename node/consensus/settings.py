@@ -19,6 +19,10 @@ class RaftSettings:
     # The heartbeat interval for a peer that follows no group led by this node. Such a heartbeat
     # only reports the state of the clock and the disk.
     idle_heartbeat_s: float = 1.0
+    # In a large cluster, that interval grows to keep this rate. Its limit lets one heartbeat get
+    # lost before the peer disregards this node's clock.
+    idle_heartbeats_per_s: int = 25
+    idle_heartbeat_max_s: float = 4.0
     election_timeout_min_s: float = 0.4
     election_timeout_max_s: float = 0.8
     # How long a follower waits after the stream to its leader's node broke. A live leader makes
@@ -61,3 +65,8 @@ class RaftSettings:
     apply_bytes: int = 4 * 1024 * 1024
     # The limits on the length of the log.
     compaction: CompactionLimits = field(default_factory=CompactionLimits)
+
+    def get_idle_heartbeat_s(self, peers: int) -> float:
+        """Return the interval of idle heartbeats for a node with this many connected peers."""
+        paced_s = min(peers / self.idle_heartbeats_per_s, self.idle_heartbeat_max_s)
+        return max(self.idle_heartbeat_s, paced_s)

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from tests.sim.control_groups import SimGroup
+from tests.sim.disk import SimDisk
 from tests.support.dict_view import DictView
 
 from mailraft.cluster.control import controller, node_jobs
@@ -21,11 +22,16 @@ from mailraft.cluster.control.overview import build_overview
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.internal.v1.control_pb2 import ReportResponse
+from mailraft.node.common.interfaces import Configuration
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.consensus.messages import FrameReceived, PeerUp
+from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure
 
 ROUNDS = 2 * controller.BALANCE_TICKS
+STEP_S, ELECTIONS_S, COUNTED_S = 0.0251, 4.0, 8.0
 
 
 class MemoryMetaGroup:
@@ -81,6 +87,38 @@ def measure_cpu_ms(function):
     return round((time.process_time() - start_s) * 1000)
 
 
+def count_frames_per_s(cluster_map):
+    """Return the Raft frames that node 1 sends per second while its shards are idle.
+
+    Every node has a real Raft host, but only with the shards and the streams that concern node 1.
+    """
+    hosts = {each.id: RaftHost(each.id, seed=each.id) for each in cluster_map.nodes}
+    peers = {node: {1} for node in hosts} | {1: set(hosts)}
+    for shard in cluster_map.shards:
+        nodes = {each.node_id for each in shard.replicas}
+        members = Configuration(1, tuple(sorted(each.replica_id for each in shard.replicas)))
+        for each in shard.replicas if 1 in nodes else ():
+            disk = SimDisk()
+            disk.create_group(shard.id, each.replica_id, members)
+            hosts[each.node_id].add_group(0.0, shard.id, disk.load(shard.id), disk.log(shard.id))
+            peers[each.node_id] |= nodes
+    inboxes = {node: [PeerUp(each) for each in peers[node] - {node}] for node in hosts}
+    written, frames = dict.fromkeys(hosts, 0), 0
+    # The other hosts know only a few peers, so they are given the interval of the real cluster.
+    idle_s = RaftSettings().get_idle_heartbeat_s(len(hosts) - 1)
+    with patch.object(RaftSettings, "get_idle_heartbeat_s", lambda *_: idle_s):
+        for now_s in (step * STEP_S for step in range(int((ELECTIONS_S + COUNTED_S) / STEP_S))):
+            for node, host in hosts.items():
+                events, inboxes[node] = inboxes[node], []
+                ready = host.step(now_s, events, written[node])
+                written[node] = ready.sequence
+                frames += len(ready.messages) * (node == 1 and now_s >= ELECTIONS_S)
+                for peer, frame in ready.messages:
+                    inboxes[peer].append(FrameReceived(node, 1, frame))
+    assert all(hosts[1].status(each).leader for each in hosts[1].groups())
+    return round(frames / COUNTED_S)
+
+
 def measure(nodes, shards):
     """Return the costs of the control plane for a cluster of this size."""
     members = [
@@ -108,6 +146,7 @@ def measure(nodes, shards):
         "map_bytes": cluster_map.ByteSize(),
         "report_bytes": sum(map(len, simulated.encoded_reports.values())) // nodes,
         "raft_peers": len(set().union(*(each for each in holders if 1 in each))) - 1,
+        "raft_frames_per_s": count_frames_per_s(cluster_map),
     }
 
 

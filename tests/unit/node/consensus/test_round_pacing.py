@@ -11,6 +11,8 @@ from mailraft.node.common.interfaces import Configuration, replica_id
 from mailraft.node.consensus import round_pacing
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import PeerUp
+from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.peers.clocks import SILENCE_S_MAX
 
 
 @pytest.mark.parametrize("rejoining", [False, True])
@@ -30,6 +32,13 @@ def test_every_group_gets_its_turn_at_a_bounded_rate(rejoining, monkeypatch):
         assert rounds.total() <= (now_s + round_pacing.BURST_S) / 0.05 + 1
         now_s = ready.next_step_s + 0.001
     assert len(rounds) == 50
+
+
+def test_idle_heartbeats_are_paced_but_keep_the_clocks_compared():
+    """Their rate does not grow from 25 peers to 100, and no peer counts as silent."""
+    interval_s = RaftSettings().get_idle_heartbeat_s
+    assert [peers / interval_s(peers) for peers in (2, 25, 100)] == [2, 25, 25]
+    assert 2 * interval_s(10_000) < SILENCE_S_MAX
 
 
 def test_the_groups_of_an_ordinary_node_start_at_once():
