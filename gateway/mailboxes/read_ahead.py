@@ -8,7 +8,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from mailraft.client import AsyncClient, Page
+from mailraft.client import AsyncClient, Page, Session
 from mailraft.common.pacing import SharedPacer
 from mailraft.v1 import common_pb2
 from mailraft.wire import limits
@@ -20,7 +20,8 @@ ONE_BODY_BYTES: Final = 1  # The first message of a page always fits.
 SMALL_READ_MESSAGES: Final = 100  # The metadata of this many messages needs no turn.
 LARGE_READS_MAX: Final = 2
 TURN_S: Final = 0.1
-_TURNS = WeakKeyDictionary[AsyncClient, asyncio.Semaphore]()  # Each gateway has one client.
+# Each connection has its own view of the gateway's client, but all views share the session.
+_TURNS = WeakKeyDictionary[Session, asyncio.Semaphore]()
 
 PageReader = Callable[[common_pb2.UidSet, str, int], Awaitable[Page]]
 """A function that reads a page, given its messages, its token and the bytes for its bodies."""
@@ -55,7 +56,7 @@ async def take_turn(client: AsyncClient) -> AsyncIterator[None]:
     A turn ends after TURN_S even if the read has not, because a read that waits for a bucket or for
     an unavailable shard keeps no node busy.
     """
-    turns = _TURNS.setdefault(client, asyncio.Semaphore(LARGE_READS_MAX))
+    turns = _TURNS.setdefault(client.session, asyncio.Semaphore(LARGE_READS_MAX))
     await turns.acquire()
     with ExitStack() as turn:
         turn.callback(turns.release)

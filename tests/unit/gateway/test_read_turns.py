@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import Mock
+import copy
 
+from mailraft.client import AsyncClient
 from mailraft.gateway.mailboxes import read_ahead
 
 
 async def test_turns_are_limited_and_expire():
-    """A turn that has expired is not returned a second time when its read ends."""
-    client, running = Mock(), []
+    """The views of a client share the turns, and an expired turn is not returned twice."""
+    client, running = AsyncClient("127.0.0.1:1", insecure=True), []
 
     async def read(barrier):
-        async with read_ahead.take_turn(client):
+        async with read_ahead.take_turn(copy.copy(client)):
             running.append(barrier)
             await barrier.wait()
 
@@ -23,3 +24,4 @@ async def test_turns_are_limited_and_expire():
         await asyncio.sleep(0)
         assert running.count(barrier) == read_ahead.LARGE_READS_MAX
         await reads
+    await client.close()
