@@ -31,7 +31,7 @@ __all__ = [
     "replace_nul",
 ]
 
-_FLUSH_BYTES = 64 * 1024
+_FLUSH_BYTES = 96 * 1024
 # This bounds the time that one step spends on compression and encryption.
 _WRITE_MAX_BYTES = 128 * 1024
 _LINE_BREAKERS = bytes.maketrans(b"\0\r\n", b"   ")
@@ -104,7 +104,8 @@ class ResponseWriter:
             if self._stream.is_closing():  # On a closed transport, uvloop would raise RuntimeError.
                 raise ConnectionResetError
             self.write_unbuffered(data)
-            await self._wait_until_writable()
+            if self._stream.transport.get_write_buffer_size() or self._stream.is_closing():
+                await self._wait_until_writable()
             if self._buffer:
                 await self._pacer.checkpoint()
 
@@ -117,8 +118,7 @@ class ResponseWriter:
     async def _wait_until_writable(self) -> None:
         # The kernel reports a socket as writable only after a large share of its buffer was sent,
         # which can take a slow client longer than the timeout.
-        transport = self._stream.transport
-        queued = self._count_queued_bytes() if transport.get_write_buffer_size() else None
+        queued = self._count_queued_bytes()
         while True:
             timeout = asyncio.timeout(self._timeout_s)
             try:
