@@ -74,7 +74,9 @@ class StructureService:
             return summary.structure
         if row.parts:  # Parse one at a time, because each nesting level reads the chunks again.
             async with self._large_message_lock:
-                return await self._parse_in_chunks(reading, row, call)
+                # The recipients of one message often ask for it at the same time.
+                cached = self._cache.get((reading.replica.group, row.index, row.ordinal))
+                return cached or await self._parse_in_chunks(reading, row, call)
         raw = ChunkedBytes.from_bytes(
             await blob_source.read_body(reading.replica, row, call, stored)
         )
