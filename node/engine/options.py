@@ -82,6 +82,17 @@ def family_options(cache: Cache, options: StoreOptions) -> dict[str, Options]:
     }
 
 
+def table_options(cache: Cache, options: StoreOptions) -> dict[str, Options]:
+    """Return the options for the tables of a snapshot, which are written on the event loop.
+
+    RocksDB compresses them like its last level, where training a dictionary takes a second.
+    """
+    families = family_options(cache, options)
+    families[keys.STATE].set_bottommost_compression_options(_WINDOW_BITS, _ZSTD_FAST, 0, 0, True)
+    families[keys.STATE].set_bottommost_zstd_max_train_bytes(0, True)
+    return families
+
+
 def _base_options(
     cache: Cache, write_buffer_bytes: int, *, bloom_bits: int = 10, block_bytes: int = 16 * KIB
 ) -> Options:

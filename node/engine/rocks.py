@@ -46,7 +46,12 @@ from mailraft.node.engine.errors import (
     StoreLockedError,
 )
 from mailraft.node.engine.files.data_directory import check_manifest
-from mailraft.node.engine.options import StoreOptions, database_options, family_options
+from mailraft.node.engine.options import (
+    StoreOptions,
+    database_options,
+    family_options,
+    table_options,
+)
 
 INCOMING_DIRECTORY = "incoming"  # Holds the tables of a snapshot that is being received.
 
@@ -159,6 +164,7 @@ class RocksBackend:
         self._collecting = threading.Lock()
         self._cache, self._cache_bytes = Cache(options.block_cache_bytes), options.block_cache_bytes
         self._options = family_options(self._cache, options)
+        self._table_options = table_options(self._cache, options)
         check_manifest(path)
         try:
             access = AccessType.read_only() if read_only else AccessType.read_write()
@@ -246,7 +252,7 @@ class RocksBackend:
         self._incoming.mkdir(exist_ok=True)
         self._tables += 1
         path = self._incoming / f"{self._tables:06}-{family}.sst"
-        return RocksTable(path, self._options[family])
+        return RocksTable(path, self._table_options[family])
 
     def ingest(self, family: str, tables: Sequence[TableWriter]) -> None:
         """Ingest finished tables into a column family.
