@@ -165,6 +165,10 @@ def _plan_leader_transfers(observed: ClusterObservation) -> list[TransferLeaderA
     full_nodes = [each for each in eligible if not each.witness]
     accepting = {each.id for each in full_nodes if each.can_accept}
     pinned = splits.pin_leaders(observed, current, accepting)
+    for shard, nodes in current.items():
+        # A new leader would lack the log that this one keeps for the learner's snapshot.
+        if leading[shard].configuration.learners and nodes[0] in accepting:
+            pinned.setdefault(shard, nodes[:1])
     # The pinned shards come first, because a plan contains only a few transfers.
     desired = pinned | _choose_shard_leaders(current | pinned, full_nodes)
     if all(nodes[0] == current[shard][0] for shard, nodes in desired.items()):

@@ -84,6 +84,15 @@ def test_leaders_stay_if_all_nodes_are_slow() -> None:
     assert _plan_transfers(_build_observation(_slow_disk, 1, 2, 3)) == []
 
 
+def test_a_healthy_leader_stays_while_it_fills_a_learner() -> None:
+    """The copy of a large shard would otherwise have to start again."""
+    for slow_nodes in ((), (LEADER_NODE,)):
+        observed = _build_observation(_slow_disk, *slow_nodes)
+        for replica in observed.reports[LEADER_NODE].replicas:
+            replica.configuration.learners.append(4 << 32 | 1)
+        assert any(each.group for each in _plan_transfers(observed)) == bool(slow_nodes)
+
+
 def _build_backlog(unapplied: dict[int, int]) -> ClusterObservation:
     """Return an observation in which all logs match, but some nodes have unapplied entries."""
     observed = _build_observation(_slow_disk)
