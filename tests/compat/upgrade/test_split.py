@@ -1,4 +1,4 @@
-"""The clients, the router and the gateway of the last release keep working while shards split."""
+"""The clients, the router and the gateway of earlier releases keep working while shards split."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.compat.upgrade import split_load
-from tests.compat.upgrade.release import InstalledRelease
+from tests.compat.upgrade.release import install_release
 from tests.compat.upgrade.versions import TREE_PYTHON, VersionedCluster
 from tests.system.witness.layout import connect_operator
 
@@ -17,6 +17,8 @@ from mailraft.cluster.local.cluster import LocalOptions
 from mailraft.passwords.hashes import hash_password
 
 pytestmark = [pytest.mark.timeout(600, func_only=True), pytest.mark.slow]
+
+NEWER_SETTINGS = ("smtp_relay", "log_addresses")  # Release 0.4.0 rejects these.
 
 
 class UpgradedNodesCluster(VersionedCluster):
@@ -28,17 +30,18 @@ class UpgradedNodesCluster(VersionedCluster):
         return child
 
     def _make_gateway(self) -> ChildProcess:
-        return self._versioned(super()._make_gateway())
+        child, path = super()._make_gateway(), self.folder / "gateway" / "gateway.toml"
+        lines = path.read_text().splitlines(keepends=True)
+        path.write_text("".join(each for each in lines if not each.startswith(NEWER_SETTINGS)))
+        return self._versioned(child)
 
 
-@pytest.mark.parametrize("callers", ["released", "current"])
-async def test_no_call_fails_during_a_split(
-    tmp_path: Path, before: InstalledRelease, callers: str
-) -> None:
+@pytest.mark.parametrize(("version", "level"), [("0.4.0", 3), ("0.5.0", 4), ("current", 4)])
+async def test_no_call_fails_during_a_split(tmp_path: Path, version: str, level: int) -> None:
     """Every delivery succeeds once, IDLE reports it, and a stale client lists all accounts."""
-    python = before.python if callers == "released" else TREE_PYTHON
+    python = TREE_PYTHON if version == "current" else install_release(version).python
     options = LocalOptions(nodes=3, shards=1, imap_port=0, lmtp_port=0)
-    async with UpgradedNodesCluster(tmp_path, options, python) as cluster:
+    async with UpgradedNodesCluster(tmp_path, options, python, level) as cluster:
         await cluster.wait_ready(120)
         async with cluster.client() as mail:
             password_hash = hash_password(split_load.PASSWORD)
