@@ -95,6 +95,7 @@ class AccountWatchProgress(_StreamBackoff):
         self,
         accounts: Iterable[str] | Mapping[str, str] | WatchList,
         types: Sequence[common_pb2.ObjectType.ValueType],
+        principal: common_pb2.Principal | None = None,
     ) -> None:
         super().__init__()
         if isinstance(accounts, str):
@@ -106,7 +107,7 @@ class AccountWatchProgress(_StreamBackoff):
         # The value is the last delivered state.
         self.accounts: dict[str, str] = dict(initial_states)
         self.broken = False
-        self._types = types
+        self._types, self._principal = types, principal
         self._started: set[str] = set()  # These accounts have had their `subscribed` event.
         self._leaving: Counter[str] = Counter()  # These unsubscribes are not confirmed yet.
 
@@ -156,7 +157,7 @@ class AccountWatchProgress(_StreamBackoff):
 
     def _build_subscription(self, account_id: str) -> change_pb2.WatchRequest:
         subscribe = change_pb2.WatchSubscribe(
-            since_state=self.accounts[account_id], types=self._types
+            since_state=self.accounts[account_id], types=self._types, principal=self._principal
         )
         return change_pb2.WatchRequest(account_id=account_id, subscribe=subscribe)
 

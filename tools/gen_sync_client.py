@@ -25,6 +25,7 @@ PARTS = (
     "logins",
     "mailboxes",
     "messages",
+    "rights",
     "search",
     "sessions",
 )

@@ -700,6 +700,12 @@ class AccountNotAllowedError(PermissionDeniedError):
     reason = error_pb2.ERROR_REASON_ACCOUNT_NOT_ALLOWED
 
 
+class RightsMissingError(PermissionDeniedError):
+    """The principal lacks a right that the call needs."""
+
+    reason = error_pb2.ERROR_REASON_RIGHTS_MISSING
+
+
 class UnauthenticatedError(MailraftError):
     """The caller could not be authenticated."""
 

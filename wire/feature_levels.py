@@ -76,6 +76,8 @@ FORWARDING = 5
 SPLITS = 5
 # Shards store pointers from folded names to the spellings of accounts and aliases.
 NAME_POINTERS = 5
+# Accounts store access rights, and nodes enforce them for calls that name a principal.
+SHARING = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 
@@ -94,6 +96,11 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Settings.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.v1.LevelPolicy.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.internal.v1.Command.undelete_window_ms": UNDELETE_WINDOW,
+        "mailraft.internal.v1.Command.grantee_ids": SHARING,
+        "mailraft.internal.v1.Command.set_rights": SHARING,
+        "mailraft.internal.v1.Reply.rights": SHARING,
+        "mailraft.internal.v1.GranteeRecord": SHARING,
+        "mailraft.internal.v1.UploadRecord.uploader": SHARING,
         "mailraft.internal.v1.Command.split": SPLITS,
         "mailraft.internal.v1.Reply.split": SPLITS,
         "mailraft.internal.v1.SplitRecord": SPLITS,

@@ -80,3 +80,6 @@ DEADLINE_DEFAULT_MS = 10_000
 DEADLINE_MAX_MS = 60_000
 # A login is not recorded if the account's recorded login is more recent than this.
 LAST_LOGIN_RESOLUTION_MS = 3_600_000
+
+GROUPS_PER_PRINCIPAL_MAX = 128
+RIGHTS_CHANGES_MAX = 1_000  # This limits one call of SetRights.

@@ -17,9 +17,15 @@ from mailraft.client.session import Session
 from mailraft.client.settings import ClientSettings
 from mailraft.router.core.methods import get_method
 from mailraft.v1 import account_pb2, cluster_pb2, common_pb2, mailbox_pb2
-from mailraft.wire import errors, feature_levels
+from mailraft.wire import errors, feature_levels, principals
 
 _make_compression = functools.cache(BodyCompression)
+# These requests reveal nothing about any account, so they need no principal.
+_CLUSTER_REQUESTS = (
+    cluster_pb2.GetCapabilitiesRequest,
+    cluster_pb2.GetClusterMapRequest,
+    cluster_pb2.LocateRequest,
+)
 
 
 class ClientBase:
@@ -29,6 +35,7 @@ class ClientBase:
         self._settings, self._session, self._compress = settings, session, compress
         self._transport = Transport(settings)
         self._guard: IncarnationGuard | None = None  # Only views from for_incarnation() set this.
+        self._principal: common_pb2.Principal | None = None  # See for_principal().
 
     def _find_guard(self, account_id: str) -> IncarnationGuard | None:
         guard = self._guard
@@ -56,14 +63,20 @@ class ClientBase:
         if self._guard is not None and (guard := self._find_guard(account_id)):
             shared, options = options, common_pb2.WriteOptions(incarnation=guard.incarnation)
             options.MergeFrom(shared)
+        if self._principal is not None:
+            shared, options = options, common_pb2.WriteOptions(principal=self._principal)
+            options.MergeFrom(shared)
         return options
 
     async def _check_before_write(self, account_id: str, args: WriteArgs) -> None:
         """Verify the account's incarnation with a read, if the leader may be older than 0.5.0.
 
-        Such a leader would ignore the incarnation precondition of the write.
+        Such a leader would ignore the incarnation precondition of the write. A write for a
+        principal is refused instead, unless every node enforces rights.
         """
-        if self._find_guard(account_id) and (
+        if self._principal is not None:
+            await self._require_feature_level(feature_levels.SHARING, args)
+        elif self._find_guard(account_id) and (
             self._transport.feature_level < feature_levels.INCARNATIONS
         ):
             read: ReadArgs = {
@@ -86,6 +99,20 @@ class ClientBase:
         This check cannot be left to the leader, because an older one ignores unknown fields.
         """
         feature_levels.require(needed, await self._find_feature_level(needed, args))
+
+    async def _attach_principal(self, request: Any, deadline_s: float) -> None:
+        """Name this view's principal in a request, once every node is known to enforce it."""
+        if self._principal is None or isinstance(request, _CLUSTER_REQUESTS):
+            return
+        field = principals.find_options_field(request.DESCRIPTOR)
+        if not field:
+            raise errors.RightsMissingError("this call cannot be made on behalf of a principal")
+        await self._require_feature_level(feature_levels.SHARING, {"deadline_s": deadline_s})
+        getattr(request, field).principal.CopyFrom(self._principal)
+
+    def _refuse_principal(self, method_name: str) -> None:
+        if self._principal is not None:
+            raise errors.RightsMissingError(f"{method_name} does not accept a principal")
 
     def _get_compression(self) -> BodyCompression:
         return _make_compression(self._compress, self._transport.dictionary)
@@ -111,6 +138,8 @@ class ClientBase:
         """Send a unary request and return its response, retrying for up to `deadline_s` seconds."""
         transport, method = self._transport, get_method(request)
         end_s = time.monotonic() + deadline_s
+        if self._principal is not None:
+            await self._attach_principal(request, deadline_s)
         with transport.abort_on_close(), transport.trace(method.name):
             dispatcher = transport.dispatcher or await transport.connect(end_s)
             return await dispatcher.unary(method, request, end_s)

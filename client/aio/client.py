@@ -13,13 +13,14 @@ from mailraft.client.aio.documents import DocumentCalls
 from mailraft.client.aio.logins import LoginCalls
 from mailraft.client.aio.mailboxes import MailboxCalls
 from mailraft.client.aio.messages import MessageCalls
+from mailraft.client.aio.rights import RightsCalls
 from mailraft.client.aio.search import SearchCalls
 from mailraft.client.aio.sessions import SessionCalls
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ReadLevel, WriteLevel, validate_keywords
 from mailraft.client.session import Session
 from mailraft.client.settings import ClientSettings, PathLike
-from mailraft.v1 import cluster_pb2
+from mailraft.v1 import cluster_pb2, common_pb2
 from mailraft.wire import tokens
 
 
@@ -32,6 +33,7 @@ class AsyncClient(
     LoginCalls,
     MailboxCalls,
     MessageCalls,
+    RightsCalls,
     SearchCalls,
     SessionCalls,
 ):
@@ -107,7 +109,8 @@ class AsyncClient(
 
     async def close(self) -> None:
         """Cancel all running calls and close all connections. Calling it again has no effect."""
-        if self._guard is None:  # A view does not own the connections.
+        # A view does not own the connections.
+        if self._guard is None and self._principal is None:
             await self._transport.close()
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
@@ -123,6 +126,21 @@ class AsyncClient(
         tokens.decode_incarnation(incarnation)
         view = copy.copy(self)
         view._guard = IncarnationGuard(account_id, incarnation)
+        return view
+
+    def for_principal(self, principal: common_pb2.Principal) -> Self:
+        """Return a view of this client that makes every call on behalf of a user.
+
+        The nodes allow such a call only what the user's rights allow. Hidden mailboxes and messages
+        do not exist for the view, and other denials raise RightsMissingError. Below feature level
+        5, its calls raise FeatureNotEnabledError.
+
+        The view shares the connections and the session, and closing it has no effect. It can be
+        combined with for_incarnation().
+        """
+        view = copy.copy(self)
+        view._principal = common_pb2.Principal()
+        view._principal.CopyFrom(principal)
         return view
 
     @property

@@ -58,6 +58,7 @@ class MessageCalls(BodyCalls, FlagCalls):
 
         Raises MessageTooLargeError for a message larger than 50 MiB.
         """
+        self._refuse_principal("deliver")
         rejected: dict[str, errors.MailraftError] = {}
         requested = receipt = None
         if len(raw) > limits.UPLOAD_ABOVE_BYTES:

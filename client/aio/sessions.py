@@ -63,6 +63,7 @@ class SessionCalls(ClientBase):
         The first response has no query.
         """
         request = relay.address(session_pb2.WatchSessionQueriesRequest(gateway=gateway))
+        await self._attach_principal(request, deadline_s)
         async with aclosing(self._transport.stream(request, deadline_s)) as responses:
             async for response in responses:
                 yield response

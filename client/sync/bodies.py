@@ -79,12 +79,14 @@ class BodyCalls(ClientBase):
         Each chunk is verified with its CRC-32C, and a complete message also with its SHA-256 digest
         after the last chunk. An interrupted download resumes where it stopped. `deadline_s` applies
         to the whole download and defaults to 300 seconds. With the message's `blob_id`, an expunged
-        message can be read for as long as it can be undeleted.
+        message can be read for as long as it can be undeleted, but not by a principal other than
+        the owner.
         """
         if length == 0:
             return
         request = calls.build_download_request(account_id, message_id, offset, length)
-        if blob_id:
+        is_owner = self._principal is None or self._principal.account_id == account_id
+        if blob_id and (is_owner or not message_id):
             request.blob_id = blob_id
         with closing(self._run_download(content.Download(request), args)) as chunks:
             yield from chunks
@@ -99,6 +101,7 @@ class BodyCalls(ClientBase):
             # The options are rebuilt each time, because the download may resume at a replica that
             # lags behind the first one.
             request.read_options.CopyFrom(self._build_read_options(request.account_id, args))
+            self._attach_principal(request, remaining_s)
             try:
                 stream = self._transport.stream(request, remaining_s)
                 with closing(stream) as parts:

@@ -16,7 +16,7 @@ from mailraft.client.settings import STREAM_DEADLINE_S
 from mailraft.client.sync.base import ClientBase
 from mailraft.client.watching import AccountWatchProgress, ShardWatchProgress, WatchList
 from mailraft.v1 import change_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 
 
 class ChangeCalls(ClientBase):
@@ -98,9 +98,11 @@ class ChangeCalls(ClientBase):
         gives the reason. After STATE_TOO_OLD, the caller must resynchronize that account from
         scratch.
         """
-        progress = AccountWatchProgress(accounts, calls.to_object_types(types))
+        progress = AccountWatchProgress(accounts, calls.to_object_types(types), self._principal)
         while True:
             try:
+                if self._principal is not None:
+                    self._require_feature_level(feature_levels.SHARING, {})
                 stream = self._transport.watch(progress)
                 with closing(stream) as responses:
                     for event in responses:
@@ -135,6 +137,7 @@ class ChangeCalls(ClientBase):
         After a split, that error has the metadata `cursor`, `child_shard` and `child_cursor`, with
         which both shards can be watched instead, without missing a change.
         """
+        self._refuse_principal("watch_shard")
         progress = ShardWatchProgress(shard, cursor, include_documents=include_documents)
         while True:
             try:

@@ -20,9 +20,10 @@ from mailraft.client.sync.documents import DocumentCalls
 from mailraft.client.sync.logins import LoginCalls
 from mailraft.client.sync.mailboxes import MailboxCalls
 from mailraft.client.sync.messages import MessageCalls
+from mailraft.client.sync.rights import RightsCalls
 from mailraft.client.sync.search import SearchCalls
 from mailraft.client.sync.sessions import SessionCalls
-from mailraft.v1 import cluster_pb2
+from mailraft.v1 import cluster_pb2, common_pb2
 from mailraft.wire import tokens
 
 
@@ -35,6 +36,7 @@ class Client(
     LoginCalls,
     MailboxCalls,
     MessageCalls,
+    RightsCalls,
     SearchCalls,
     SessionCalls,
 ):
@@ -110,7 +112,8 @@ class Client(
 
     def close(self) -> None:
         """Cancel all running calls and close all connections. Calling it again has no effect."""
-        if self._guard is None:  # A view does not own the connections.
+        # A view does not own the connections.
+        if self._guard is None and self._principal is None:
             self._transport.close()
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
@@ -126,6 +129,21 @@ class Client(
         tokens.decode_incarnation(incarnation)
         view = copy.copy(self)
         view._guard = IncarnationGuard(account_id, incarnation)
+        return view
+
+    def for_principal(self, principal: common_pb2.Principal) -> Self:
+        """Return a view of this client that makes every call on behalf of a user.
+
+        The nodes allow such a call only what the user's rights allow. Hidden mailboxes and messages
+        do not exist for the view, and other denials raise RightsMissingError. Below feature level
+        5, its calls raise FeatureNotEnabledError.
+
+        The view shares the connections and the session, and closing it has no effect. It can be
+        combined with for_incarnation().
+        """
+        view = copy.copy(self)
+        view._principal = common_pb2.Principal()
+        view._principal.CopyFrom(principal)
         return view
 
     @property

@@ -66,6 +66,7 @@ class SessionCalls(ClientBase):
         The first response has no query.
         """
         request = relay.address(session_pb2.WatchSessionQueriesRequest(gateway=gateway))
+        self._attach_principal(request, deadline_s)
         with closing(self._transport.stream(request, deadline_s)) as responses:
             yield from responses
 

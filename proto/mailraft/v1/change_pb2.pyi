@@ -235,6 +235,7 @@ class ListMailboxChangesResponse(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     HIGHEST_MODSEQ_FIELD_NUMBER: _builtins.int
     UID_NEXT_FIELD_NUMBER: _builtins.int
+    MY_RIGHTS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     new_modseq: _builtins.int
     """The caller's position after it has applied these changes. Use it as the next since_modseq.
@@ -246,6 +247,8 @@ class ListMailboxChangesResponse(_message.Message):
     highest_modseq: _builtins.int
     """The mailbox's highest_modseq and uid_next at the time of the read."""
     uid_next: _builtins.int
+    my_rights: _builtins.str
+    """See Mailbox.my_rights."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -269,10 +272,11 @@ class ListMailboxChangesResponse(_message.Message):
         more: _builtins.bool = ...,
         highest_modseq: _builtins.int = ...,
         uid_next: _builtins.int = ...,
+        my_rights: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "highest_modseq", b"highest_modseq", "more", b"more", "new_modseq", b"new_modseq", "served", b"served", "state", b"state", "uid_next", b"uid_next", "vanished_ranges", b"vanished_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "highest_modseq", b"highest_modseq", "more", b"more", "my_rights", b"my_rights", "new_modseq", b"new_modseq", "served", b"served", "state", b"state", "uid_next", b"uid_next", "vanished_ranges", b"vanished_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -352,6 +356,7 @@ class WatchSubscribe(_message.Message):
 
     SINCE_STATE_FIELD_NUMBER: _builtins.int
     TYPES_FIELD_NUMBER: _builtins.int
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
     since_state: _builtins.str
     """Reports the changes after this state. If empty, only future changes are reported. Subscribing
     to an account again replaces its subscription.
@@ -362,15 +367,22 @@ class WatchSubscribe(_message.Message):
         reported.
         """
 
+    @_builtins.property
+    def principal(self) -> _common_pb2.Principal:
+        """Reports only the changes that this user may see, and a change of its rights as one of the type
+        ACCOUNT. The subscription ends with RIGHTS_MISSING when the user has no rights left.
+        """
+
     def __init__(
         self,
         *,
         since_state: _builtins.str = ...,
         types: _abc.Iterable[_common_pb2.ObjectType.ValueType] | None = ...,
+        principal: _common_pb2.Principal | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["since_state", b"since_state", "types", b"types"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal", "since_state", b"since_state", "types", b"types"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -252,6 +252,37 @@ example when it returns the stored response to a repeated request_id.
 """
 Global___LevelMet: _TypeAlias = LevelMet  # noqa: Y015
 
+class _GranteeKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _GranteeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GranteeKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    GRANTEE_KIND_UNSPECIFIED: _GranteeKind.ValueType  # 0
+    """Invalid."""
+    GRANTEE_KIND_ACCOUNT: _GranteeKind.ValueType  # 1
+    """The principal with this account ID and incarnation."""
+    GRANTEE_KIND_GROUP: _GranteeKind.ValueType  # 2
+    """Every principal that has a group with this name and incarnation."""
+    GRANTEE_KIND_ANYONE: _GranteeKind.ValueType  # 3
+    """Every principal in the owner's domain, which is the text after the last @ of an account ID,
+    compared without ASCII case. All IDs without an @ form one domain.
+    """
+
+class GranteeKind(_GranteeKind, metaclass=_GranteeKindEnumTypeWrapper): ...
+
+GRANTEE_KIND_UNSPECIFIED: GranteeKind.ValueType  # 0
+"""Invalid."""
+GRANTEE_KIND_ACCOUNT: GranteeKind.ValueType  # 1
+"""The principal with this account ID and incarnation."""
+GRANTEE_KIND_GROUP: GranteeKind.ValueType  # 2
+"""Every principal that has a group with this name and incarnation."""
+GRANTEE_KIND_ANYONE: GranteeKind.ValueType  # 3
+"""Every principal in the owner's domain, which is the text after the last @ of an account ID,
+compared without ASCII case. All IDs without an @ form one domain.
+"""
+Global___GranteeKind: _TypeAlias = GranteeKind  # noqa: Y015
+
 class _MailboxRole:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -337,6 +368,7 @@ class ReadOptions(_message.Message):
     REQUIRE_REPLICA_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     DEFER_FALLBACK_FIELD_NUMBER: _builtins.int
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
     consistency: Global___Consistency.ValueType
     replicas: _builtins.int
     """For QUORUM: the number of replicas to query, from 1 to the number of voters. 0 means a
@@ -364,6 +396,10 @@ class ReadOptions(_message.Message):
     """Makes a default read fail instead of waiting for an election or falling back to LOCAL. Routers
     set it so that they can try the other replicas first. Nodes before 0.6.0 ignore it.
     """
+    @_builtins.property
+    def principal(self) -> Global___Principal:
+        """Limits the read to the rights that this user has in the state that is read."""
+
     def __init__(
         self,
         *,
@@ -374,10 +410,11 @@ class ReadOptions(_message.Message):
         require_replica: _builtins.int = ...,
         incarnation: _builtins.str = ...,
         defer_fallback: _builtins.bool = ...,
+        principal: Global___Principal | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "defer_fallback", b"defer_fallback", "incarnation", b"incarnation", "max_staleness_ms", b"max_staleness_ms", "min_state", b"min_state", "replicas", b"replicas", "require_replica", b"require_replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "defer_fallback", b"defer_fallback", "incarnation", b"incarnation", "max_staleness_ms", b"max_staleness_ms", "min_state", b"min_state", "principal", b"principal", "replicas", b"replicas", "require_replica", b"require_replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -393,6 +430,7 @@ class WriteOptions(_message.Message):
     REPLICAS_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    PRINCIPAL_FIELD_NUMBER: _builtins.int
     ack: Global___AckLevel.ValueType
     replicas: _builtins.int
     """For REPLICAS: the number of voters, which must be at least a majority (the same as QUORUM). It
@@ -406,6 +444,10 @@ class WriteOptions(_message.Message):
     """See ReadOptions.incarnation. From feature level 4, the check is atomic with the mutation. At
     lower levels, the leader checks just before it proposes the mutation.
     """
+    @_builtins.property
+    def principal(self) -> Global___Principal:
+        """Limits the mutation to the rights that this user has when it is applied."""
+
     def __init__(
         self,
         *,
@@ -413,14 +455,81 @@ class WriteOptions(_message.Message):
         replicas: _builtins.int = ...,
         if_in_state: _builtins.str = ...,
         incarnation: _builtins.str = ...,
+        principal: Global___Principal | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "principal", b"principal", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WriteOptions: _TypeAlias = WriteOptions  # noqa: Y015
+
+@_typing.final
+class Principal(_message.Message):
+    """The user on whose behalf a call is made. The caller vouches for all fields. See rights.proto.
+
+    NODES BEFORE 0.6.0 IGNORE A PRINCIPAL AND ALLOW EVERYTHING, so send one only if GetCapabilities
+    reports feature level 5. Below that level, newer servers fail with FEATURE_NOT_ENABLED.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    """The user's own account and its Account.incarnation. Both are required."""
+    incarnation: _builtins.str
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grantee]:
+        """The user's groups: at most 128 grantees of the kind GROUP."""
+
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
+        groups: _abc.Iterable[Global___Grantee] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "groups", b"groups", "incarnation", b"incarnation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Principal: _TypeAlias = Principal  # noqa: Y015
+
+@_typing.final
+class Grantee(_message.Message):
+    """The holder of rights (an identifier in RFC 4314). The store does not check that it exists."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    kind: Global___GranteeKind.ValueType
+    name: _builtins.str
+    """1 to 255 bytes, which are compared exactly. Empty for ANYONE."""
+    incarnation: _builtins.str
+    """The Account.incarnation of the account, so that a later account with the same ID inherits
+    nothing. It is optional for a group, and empty for ANYONE.
+    """
+    def __init__(
+        self,
+        *,
+        kind: Global___GranteeKind.ValueType = ...,
+        name: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Grantee: _TypeAlias = Grantee  # noqa: Y015
 
 @_typing.final
 class Served(_message.Message):

@@ -193,6 +193,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_ACCOUNT_NOT_ALLOWED: _ErrorReason.ValueType  # 161
     """The caller's certificate does not allow access to this account."""
+    ERROR_REASON_RIGHTS_MISSING: _ErrorReason.ValueType  # 162
+    """The principal lacks a right that the call needs, or the RPC accepts no principal."""
     ERROR_REASON_CREDENTIALS_MISSING: _ErrorReason.ValueType  # 170
     """---- UNAUTHENTICATED: do not retry. Each check has its own reason. ----------------------------
 
@@ -382,6 +384,8 @@ The caller's role may not call this method.
 """
 ERROR_REASON_ACCOUNT_NOT_ALLOWED: ErrorReason.ValueType  # 161
 """The caller's certificate does not allow access to this account."""
+ERROR_REASON_RIGHTS_MISSING: ErrorReason.ValueType  # 162
+"""The principal lacks a right that the call needs, or the RPC accepts no principal."""
 ERROR_REASON_CREDENTIALS_MISSING: ErrorReason.ValueType  # 170
 """---- UNAUTHENTICATED: do not retry. Each check has its own reason. ----------------------------
 

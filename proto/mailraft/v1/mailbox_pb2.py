@@ -27,7 +27,7 @@ from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/mailbox.proto\x12\x0bmailraft.v1\x1a google/protobuf/field_mask.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"\xab\x04\n\x07Mailbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12&\n\x04role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRole\x12\x12\n\nsubscribed\x18\x05 \x01(\x08\x12\x12\n\nsort_order\x18\x06 \x01(\r\x12\x14\n\x0cuid_validity\x18\x07 \x01(\r\x12\x10\n\x08uid_next\x18\x08 \x01(\r\x12\x16\n\x0ehighest_modseq\x18\t \x01(\x04\x12\x16\n\x0e\x63reated_modseq\x18\n \x01(\x04\x12\x16\n\x0etotal_messages\x18\x0b \x01(\r\x12\x17\n\x0funseen_messages\x18\x0c \x01(\r\x12\x18\n\x10\x64\x65leted_messages\x18\r \x01(\r\x12\x15\n\rtotal_threads\x18\x0e \x01(\r\x12\x16\n\x0eunread_threads\x18\x0f \x01(\r\x12\x12\n\nsize_bytes\x18\x10 \x01(\x04\x12\x17\n\x0fkeywords_in_use\x18\x11 \x03(\t\x12)\n\tretention\x18\x12 \x01(\x0b\x32\x16.mailraft.v1.Retention\x12\x38\n\nattributes\x18\x13 \x03(\x0b\x32$.mailraft.v1.Mailbox.AttributesEntry\x12\x0c\n\x04\x65tag\x18\x14 \x01(\t\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"s\n\tRetention\x12\x18\n\x10\x65xpunge_after_ms\x18\x01 \x01(\x04\x12\x1f\n\x12undelete_window_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x0cmax_messages\x18\x03 \x01(\x04\x42\x15\n\x13_undelete_window_ms\"\x97\x01\n\x14\x43reateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"r\n\x15\x43reateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\x8a\x02\n\x11GetMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x14\n\nmailbox_id\x18\x03 \x01(\tH\x00\x12\x30\n\x0cmailbox_role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRoleH\x00\x12\x30\n\x0cmailbox_path\x18\x05 \x01(\x0b\x32\x18.mailraft.v1.MailboxPathH\x00\x12\x1a\n\rthread_counts\x18\x06 \x01(\x08H\x01\x88\x01\x01\x42\t\n\x07mailboxB\x10\n\x0e_thread_counts\"\x1c\n\x0bMailboxPath\x12\r\n\x05names\x18\x01 \x03(\t\"\x88\x01\n\x12GetMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x17\n\x0fthreads_counted\x18\x04 \x01(\x08\"\xc7\x01\n\x14ListMailboxesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x16\n\x0e\x64\x65scendants_of\x18\x05 \x01(\t\x12\x1a\n\rthread_counts\x18\x06 \x01(\x08H\x00\x88\x01\x01\x42\x10\n\x0e_thread_counts\"\xa6\x01\n\x15ListMailboxesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\'\n\tmailboxes\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\x12\x17\n\x0fthreads_counted\x18\x05 \x01(\x08\"\xc8\x01\n\x14UpdateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12/\n\x0bupdate_mask\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"r\n\x15UpdateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\xa1\x01\n\x14\x44\x65leteMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x12\n\nmailbox_id\x18\x04 \x01(\t\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\x12\x0c\n\x04\x65tag\x18\x06 \x01(\t\"K\n\x15\x44\x65leteMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\x88\x01\n\x1bListDeletedMailboxesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"\x9b\x01\n\x1cListDeletedMailboxesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12.\n\tmailboxes\x18\x03 \x03(\x0b\x32\x1b.mailraft.v1.DeletedMailbox\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"}\n\x0e\x44\x65letedMailbox\x12%\n\x07mailbox\x18\x01 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x13\n\x0bparent_path\x18\x02 \x03(\t\x12\x17\n\x0f\x64\x65leted_time_ms\x18\x03 \x01(\x03\x12\x16\n\x0e\x64\x65leted_modseq\x18\x04 \x01(\x04\x32\x88\x05\n\x0eMailboxService\x12\x65\n\rCreateMailbox\x12!.mailraft.v1.CreateMailboxRequest\x1a\".mailraft.v1.CreateMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12\\\n\nGetMailbox\x12\x1e.mailraft.v1.GetMailboxRequest\x1a\x1f.mailraft.v1.GetMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x65\n\rListMailboxes\x12!.mailraft.v1.ListMailboxesRequest\x1a\".mailraft.v1.ListMailboxesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12z\n\x14ListDeletedMailboxes\x12(.mailraft.v1.ListDeletedMailboxesRequest\x1a).mailraft.v1.ListDeletedMailboxesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x65\n\rUpdateMailbox\x12!.mailraft.v1.UpdateMailboxRequest\x1a\".mailraft.v1.UpdateMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12g\n\rDeleteMailbox\x12!.mailraft.v1.DeleteMailboxRequest\x1a\".mailraft.v1.DeleteMailboxResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x02\x12\x04\x02\x03\x04\x05 \x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/mailbox.proto\x12\x0bmailraft.v1\x1a google/protobuf/field_mask.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"\xd3\x04\n\x07Mailbox\x12\n\n\x02id\x18\x01 \x01(\t\x12\x11\n\tparent_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12&\n\x04role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRole\x12\x12\n\nsubscribed\x18\x05 \x01(\x08\x12\x12\n\nsort_order\x18\x06 \x01(\r\x12\x14\n\x0cuid_validity\x18\x07 \x01(\r\x12\x10\n\x08uid_next\x18\x08 \x01(\r\x12\x16\n\x0ehighest_modseq\x18\t \x01(\x04\x12\x16\n\x0e\x63reated_modseq\x18\n \x01(\x04\x12\x16\n\x0etotal_messages\x18\x0b \x01(\r\x12\x17\n\x0funseen_messages\x18\x0c \x01(\r\x12\x18\n\x10\x64\x65leted_messages\x18\r \x01(\r\x12\x15\n\rtotal_threads\x18\x0e \x01(\r\x12\x16\n\x0eunread_threads\x18\x0f \x01(\r\x12\x12\n\nsize_bytes\x18\x10 \x01(\x04\x12\x17\n\x0fkeywords_in_use\x18\x11 \x03(\t\x12)\n\tretention\x18\x12 \x01(\x0b\x32\x16.mailraft.v1.Retention\x12\x38\n\nattributes\x18\x13 \x03(\x0b\x32$.mailraft.v1.Mailbox.AttributesEntry\x12\x0c\n\x04\x65tag\x18\x14 \x01(\t\x12\x11\n\tmy_rights\x18\x15 \x01(\t\x12\x13\n\x0bparent_path\x18\x16 \x03(\t\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"s\n\tRetention\x12\x18\n\x10\x65xpunge_after_ms\x18\x01 \x01(\x04\x12\x1f\n\x12undelete_window_ms\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x0cmax_messages\x18\x03 \x01(\x04\x42\x15\n\x13_undelete_window_ms\"\x97\x01\n\x14\x43reateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"r\n\x15\x43reateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\x8a\x02\n\x11GetMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x14\n\nmailbox_id\x18\x03 \x01(\tH\x00\x12\x30\n\x0cmailbox_role\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.MailboxRoleH\x00\x12\x30\n\x0cmailbox_path\x18\x05 \x01(\x0b\x32\x18.mailraft.v1.MailboxPathH\x00\x12\x1a\n\rthread_counts\x18\x06 \x01(\x08H\x01\x88\x01\x01\x42\t\n\x07mailboxB\x10\n\x0e_thread_counts\"\x1c\n\x0bMailboxPath\x12\r\n\x05names\x18\x01 \x03(\t\"\x88\x01\n\x12GetMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x17\n\x0fthreads_counted\x18\x04 \x01(\x08\"\xc7\x01\n\x14ListMailboxesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x16\n\x0e\x64\x65scendants_of\x18\x05 \x01(\t\x12\x1a\n\rthread_counts\x18\x06 \x01(\x08H\x00\x88\x01\x01\x42\x10\n\x0e_thread_counts\"\xa6\x01\n\x15ListMailboxesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\'\n\tmailboxes\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\x12\x17\n\x0fthreads_counted\x18\x05 \x01(\x08\"\xc8\x01\n\x14UpdateMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07mailbox\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12/\n\x0bupdate_mask\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"r\n\x15UpdateMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07mailbox\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\"\xa1\x01\n\x14\x44\x65leteMailboxRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\x12\n\nmailbox_id\x18\x04 \x01(\t\x12\r\n\x05\x66orce\x18\x05 \x01(\x08\x12\x0c\n\x04\x65tag\x18\x06 \x01(\t\"K\n\x15\x44\x65leteMailboxResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\"\x88\x01\n\x1bListDeletedMailboxesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\"\x9b\x01\n\x1cListDeletedMailboxesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12.\n\tmailboxes\x18\x03 \x03(\x0b\x32\x1b.mailraft.v1.DeletedMailbox\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\"}\n\x0e\x44\x65letedMailbox\x12%\n\x07mailbox\x18\x01 \x01(\x0b\x32\x14.mailraft.v1.Mailbox\x12\x13\n\x0bparent_path\x18\x02 \x03(\t\x12\x17\n\x0f\x64\x65leted_time_ms\x18\x03 \x01(\x03\x12\x16\n\x0e\x64\x65leted_modseq\x18\x04 \x01(\x04\x32\x88\x05\n\x0eMailboxService\x12\x65\n\rCreateMailbox\x12!.mailraft.v1.CreateMailboxRequest\x1a\".mailraft.v1.CreateMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12\\\n\nGetMailbox\x12\x1e.mailraft.v1.GetMailboxRequest\x1a\x1f.mailraft.v1.GetMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x65\n\rListMailboxes\x12!.mailraft.v1.ListMailboxesRequest\x1a\".mailraft.v1.ListMailboxesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12z\n\x14ListDeletedMailboxes\x12(.mailraft.v1.ListDeletedMailboxesRequest\x1a).mailraft.v1.ListDeletedMailboxesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x65\n\rUpdateMailbox\x12!.mailraft.v1.UpdateMailboxRequest\x1a\".mailraft.v1.UpdateMailboxResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12g\n\rDeleteMailbox\x12!.mailraft.v1.DeleteMailboxRequest\x1a\".mailraft.v1.DeleteMailboxResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x02\x12\x04\x02\x03\x04\x05 \x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -49,39 +49,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MAILBOXSERVICE'].methods_by_name['DeleteMailbox']._loaded_options = None
   _globals['_MAILBOXSERVICE'].methods_by_name['DeleteMailbox']._serialized_options = b'\252\252\322\033\n\010\002\022\004\002\003\004\005 \001'
   _globals['_MAILBOX']._serialized_start=130
-  _globals['_MAILBOX']._serialized_end=685
-  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_start=636
-  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_end=685
-  _globals['_RETENTION']._serialized_start=687
-  _globals['_RETENTION']._serialized_end=802
-  _globals['_CREATEMAILBOXREQUEST']._serialized_start=805
-  _globals['_CREATEMAILBOXREQUEST']._serialized_end=956
-  _globals['_CREATEMAILBOXRESPONSE']._serialized_start=958
-  _globals['_CREATEMAILBOXRESPONSE']._serialized_end=1072
-  _globals['_GETMAILBOXREQUEST']._serialized_start=1075
-  _globals['_GETMAILBOXREQUEST']._serialized_end=1341
-  _globals['_MAILBOXPATH']._serialized_start=1343
-  _globals['_MAILBOXPATH']._serialized_end=1371
-  _globals['_GETMAILBOXRESPONSE']._serialized_start=1374
-  _globals['_GETMAILBOXRESPONSE']._serialized_end=1510
-  _globals['_LISTMAILBOXESREQUEST']._serialized_start=1513
-  _globals['_LISTMAILBOXESREQUEST']._serialized_end=1712
-  _globals['_LISTMAILBOXESRESPONSE']._serialized_start=1715
-  _globals['_LISTMAILBOXESRESPONSE']._serialized_end=1881
-  _globals['_UPDATEMAILBOXREQUEST']._serialized_start=1884
-  _globals['_UPDATEMAILBOXREQUEST']._serialized_end=2084
-  _globals['_UPDATEMAILBOXRESPONSE']._serialized_start=2086
-  _globals['_UPDATEMAILBOXRESPONSE']._serialized_end=2200
-  _globals['_DELETEMAILBOXREQUEST']._serialized_start=2203
-  _globals['_DELETEMAILBOXREQUEST']._serialized_end=2364
-  _globals['_DELETEMAILBOXRESPONSE']._serialized_start=2366
-  _globals['_DELETEMAILBOXRESPONSE']._serialized_end=2441
-  _globals['_LISTDELETEDMAILBOXESREQUEST']._serialized_start=2444
-  _globals['_LISTDELETEDMAILBOXESREQUEST']._serialized_end=2580
-  _globals['_LISTDELETEDMAILBOXESRESPONSE']._serialized_start=2583
-  _globals['_LISTDELETEDMAILBOXESRESPONSE']._serialized_end=2738
-  _globals['_DELETEDMAILBOX']._serialized_start=2740
-  _globals['_DELETEDMAILBOX']._serialized_end=2865
-  _globals['_MAILBOXSERVICE']._serialized_start=2868
-  _globals['_MAILBOXSERVICE']._serialized_end=3516
+  _globals['_MAILBOX']._serialized_end=725
+  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_start=676
+  _globals['_MAILBOX_ATTRIBUTESENTRY']._serialized_end=725
+  _globals['_RETENTION']._serialized_start=727
+  _globals['_RETENTION']._serialized_end=842
+  _globals['_CREATEMAILBOXREQUEST']._serialized_start=845
+  _globals['_CREATEMAILBOXREQUEST']._serialized_end=996
+  _globals['_CREATEMAILBOXRESPONSE']._serialized_start=998
+  _globals['_CREATEMAILBOXRESPONSE']._serialized_end=1112
+  _globals['_GETMAILBOXREQUEST']._serialized_start=1115
+  _globals['_GETMAILBOXREQUEST']._serialized_end=1381
+  _globals['_MAILBOXPATH']._serialized_start=1383
+  _globals['_MAILBOXPATH']._serialized_end=1411
+  _globals['_GETMAILBOXRESPONSE']._serialized_start=1414
+  _globals['_GETMAILBOXRESPONSE']._serialized_end=1550
+  _globals['_LISTMAILBOXESREQUEST']._serialized_start=1553
+  _globals['_LISTMAILBOXESREQUEST']._serialized_end=1752
+  _globals['_LISTMAILBOXESRESPONSE']._serialized_start=1755
+  _globals['_LISTMAILBOXESRESPONSE']._serialized_end=1921
+  _globals['_UPDATEMAILBOXREQUEST']._serialized_start=1924
+  _globals['_UPDATEMAILBOXREQUEST']._serialized_end=2124
+  _globals['_UPDATEMAILBOXRESPONSE']._serialized_start=2126
+  _globals['_UPDATEMAILBOXRESPONSE']._serialized_end=2240
+  _globals['_DELETEMAILBOXREQUEST']._serialized_start=2243
+  _globals['_DELETEMAILBOXREQUEST']._serialized_end=2404
+  _globals['_DELETEMAILBOXRESPONSE']._serialized_start=2406
+  _globals['_DELETEMAILBOXRESPONSE']._serialized_end=2481
+  _globals['_LISTDELETEDMAILBOXESREQUEST']._serialized_start=2484
+  _globals['_LISTDELETEDMAILBOXESREQUEST']._serialized_end=2620
+  _globals['_LISTDELETEDMAILBOXESRESPONSE']._serialized_start=2623
+  _globals['_LISTDELETEDMAILBOXESRESPONSE']._serialized_end=2778
+  _globals['_DELETEDMAILBOX']._serialized_start=2780
+  _globals['_DELETEDMAILBOX']._serialized_end=2905
+  _globals['_MAILBOXSERVICE']._serialized_start=2908
+  _globals['_MAILBOXSERVICE']._serialized_end=3556
 # @@protoc_insertion_point(module_scope)

@@ -64,6 +64,8 @@ class Mailbox(_message.Message):
     RETENTION_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
+    MY_RIGHTS_FIELD_NUMBER: _builtins.int
+    PARENT_PATH_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Output only. The ID does not change when the mailbox is renamed or moved (MAILBOXID in RFC
     8474).
@@ -117,6 +119,10 @@ class Mailbox(_message.Message):
     """Output only. An opaque value that changes with the properties that UpdateMailbox can change,
     but not with messages.
     """
+    my_rights: _builtins.str
+    """Output only, and set only for a principal other than the owner: its rights in this mailbox.
+    Without the right r, only id, parent_id, parent_path, name, role and etag are set as well.
+    """
     @_builtins.property
     def keywords_in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Output only. The sorted keywords of the messages in the mailbox, at most 1,000 (IMAP FLAGS, RFC
@@ -130,7 +136,13 @@ class Mailbox(_message.Message):
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Application-defined values that the server stores but does not interpret. Front ends can keep
-        METADATA (RFC 5464) and access rights here. The limits of Account.attributes apply.
+        METADATA (RFC 5464) here. The limits of Account.attributes apply.
+        """
+
+    @_builtins.property
+    def parent_path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Output only, and set with my_rights: the names of the ancestors, starting at the top level. The
+        ancestors themselves may be hidden from the principal.
         """
 
     def __init__(
@@ -156,10 +168,12 @@ class Mailbox(_message.Message):
         retention: Global___Retention | None = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         etag: _builtins.str = ...,
+        my_rights: _builtins.str = ...,
+        parent_path: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["retention", b"retention"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_modseq", b"created_modseq", "deleted_messages", b"deleted_messages", "etag", b"etag", "highest_modseq", b"highest_modseq", "id", b"id", "keywords_in_use", b"keywords_in_use", "name", b"name", "parent_id", b"parent_id", "retention", b"retention", "role", b"role", "size_bytes", b"size_bytes", "sort_order", b"sort_order", "subscribed", b"subscribed", "total_messages", b"total_messages", "total_threads", b"total_threads", "uid_next", b"uid_next", "uid_validity", b"uid_validity", "unread_threads", b"unread_threads", "unseen_messages", b"unseen_messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_modseq", b"created_modseq", "deleted_messages", b"deleted_messages", "etag", b"etag", "highest_modseq", b"highest_modseq", "id", b"id", "keywords_in_use", b"keywords_in_use", "my_rights", b"my_rights", "name", b"name", "parent_id", b"parent_id", "parent_path", b"parent_path", "retention", b"retention", "role", b"role", "size_bytes", b"size_bytes", "sort_order", b"sort_order", "subscribed", b"subscribed", "total_messages", b"total_messages", "total_threads", b"total_threads", "uid_next", b"uid_next", "uid_validity", b"uid_validity", "unread_threads", b"unread_threads", "unseen_messages", b"unseen_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -128,6 +128,7 @@ class Command(_message.Message):
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     STEP_MESSAGES_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
+    GRANTEE_IDS_FIELD_NUMBER: _builtins.int
     CREATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     UPDATE_ACCOUNT_FIELD_NUMBER: _builtins.int
     CREATE_MAILBOX_FIELD_NUMBER: _builtins.int
@@ -157,6 +158,7 @@ class Command(_message.Message):
     COLD_FIELD_NUMBER: _builtins.int
     RESET_REQUEST_COUNT_FIELD_NUMBER: _builtins.int
     UPDATE_NAME_POINTERS_FIELD_NUMBER: _builtins.int
+    SET_RIGHTS_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
     """The ordinal of the command's first body within the entry (`body_count` is the number of its
     bodies). Both are set when the entry is built, so that applying a command never requires the
@@ -187,6 +189,12 @@ class Command(_message.Message):
     @_builtins.property
     def incarnation(self) -> Global___Incarnation:
         """If present, the command is rejected unless the account has this incarnation."""
+
+    @_builtins.property
+    def grantee_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """If not empty, the command is limited to the rights of these grantees (see GranteeRecord). The
+        first is the principal's own account.
+        """
 
     @_builtins.property
     def create_account(self) -> Global___CreateAccount: ...
@@ -246,6 +254,8 @@ class Command(_message.Message):
     def reset_request_count(self) -> Global___ResetRequestCount: ...
     @_builtins.property
     def update_name_pointers(self) -> Global___UpdateNamePointers: ...
+    @_builtins.property
+    def set_rights(self) -> Global___SetRights: ...
     def __init__(
         self,
         *,
@@ -257,6 +267,7 @@ class Command(_message.Message):
         undelete_window_ms: _builtins.int = ...,
         step_messages: _builtins.int = ...,
         incarnation: Global___Incarnation | None = ...,
+        grantee_ids: _abc.Iterable[_builtins.bytes] | None = ...,
         create_account: Global___CreateAccount | None = ...,
         update_account: Global___UpdateAccount | None = ...,
         create_mailbox: Global___CreateMailbox | None = ...,
@@ -286,12 +297,13 @@ class Command(_message.Message):
         cold: _cold_pb2.ColdCommand | None = ...,
         reset_request_count: Global___ResetRequestCount | None = ...,
         update_name_pointers: Global___UpdateNamePointers | None = ...,
+        set_rights: Global___SetRights | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "split", b"split", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "split", b"split", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -836,6 +848,72 @@ class NamePointer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NamePointer: _TypeAlias = NamePointer  # noqa: Y015
+
+@_typing.final
+class SetRights(_message.Message):
+    """See mailraft.v1.SetRightsRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    IF_IN_STATE_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GrantChange]: ...
+    @_builtins.property
+    def if_in_state(self) -> Global___AccountState: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        changes: _abc.Iterable[Global___GrantChange] | None = ...,
+        if_in_state: Global___AccountState | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "changes", b"changes", "if_in_state", b"if_in_state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetRights: _TypeAlias = SetRights  # noqa: Y015
+
+@_typing.final
+class GrantChange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MAILBOX_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    mailbox: _builtins.int
+    """0 means the whole account."""
+    kind: _builtins.int
+    """See GranteeRecord."""
+    name: _builtins.str
+    incarnation: _builtins.str
+    remove: _builtins.int
+    """Bit masks of rights. The removal is applied first."""
+    add: _builtins.int
+    def __init__(
+        self,
+        *,
+        mailbox: _builtins.int = ...,
+        kind: _builtins.int = ...,
+        name: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
+        remove: _builtins.int = ...,
+        add: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "incarnation", b"incarnation", "kind", b"kind", "mailbox", b"mailbox", "name", b"name", "remove", b"remove"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GrantChange: _TypeAlias = GrantChange  # noqa: Y015
 
 @_typing.final
 class WriteDocuments(_message.Message):
@@ -1801,6 +1879,7 @@ class Reply(_message.Message):
     DOCUMENTS_FIELD_NUMBER: _builtins.int
     COLD_FIELD_NUMBER: _builtins.int
     SPLIT_FIELD_NUMBER: _builtins.int
+    RIGHTS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     @_builtins.property
@@ -1838,6 +1917,8 @@ class Reply(_message.Message):
     @_builtins.property
     def split(self) -> _split_pb2.SplitRecord: ...
     @_builtins.property
+    def rights(self) -> Global___RightsOutcome: ...
+    @_builtins.property
     def state(self) -> Global___AccountState:
         """The state of the account after the command, for commands that concern one account."""
 
@@ -1862,13 +1943,14 @@ class Reply(_message.Message):
         documents: Global___DocumentsOutcome | None = ...,
         cold: _cold_pb2.ColdOutcome | None = ...,
         split: _split_pb2.SplitRecord | None = ...,
+        rights: Global___RightsOutcome | None = ...,
         state: Global___AccountState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "split", b"split", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "rights", b"rights", "split", b"split", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "format", b"format", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "split", b"split", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "append", b"append", "barrier", b"barrier", "changed", b"changed", "chore", b"chore", "cold", b"cold", "deleted", b"deleted", "deliver", b"deliver", "documents", b"documents", "expunged", b"expunged", "format", b"format", "login", b"login", "mailbox", b"mailbox", "mapped", b"mapped", "outcome", b"outcome", "refusal", b"refusal", "rights", b"rights", "split", b"split", "state", b"state", "undeleted", b"undeleted", "upload", b"upload"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["refusal", "account", "mailbox", "deliver", "append", "barrier", "changed", "mapped", "expunged", "undeleted", "deleted", "chore", "upload", "login", "documents", "cold", "split"]  # noqa: Y015
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["refusal", "account", "mailbox", "deliver", "append", "barrier", "changed", "mapped", "expunged", "undeleted", "deleted", "chore", "upload", "login", "documents", "cold", "split", "rights"]  # noqa: Y015
     _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
@@ -1888,6 +1970,21 @@ class BarrierReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BarrierReply: _TypeAlias = BarrierReply  # noqa: Y015
+
+@_typing.final
+class RightsOutcome(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RightsOutcome: _TypeAlias = RightsOutcome  # noqa: Y015
 
 @_typing.final
 class LoginOutcome(_message.Message):

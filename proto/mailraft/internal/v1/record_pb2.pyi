@@ -1167,6 +1167,7 @@ class UploadRecord(_message.Message):
     STORED_BYTES_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    UPLOADER_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     size_bytes: _builtins.int
     """The size and hash of the entire blob."""
@@ -1178,6 +1179,8 @@ class UploadRecord(_message.Message):
     """The time at which an incomplete upload is discarded, or until which a complete blob is kept
     without a message that refers to it.
     """
+    uploader: _builtins.bytes
+    """The grantee ID of the principal that began the upload, unless that was the owner."""
     @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlobPart]: ...
     def __init__(
@@ -1190,14 +1193,60 @@ class UploadRecord(_message.Message):
         stored_bytes: _builtins.int = ...,
         parts: _abc.Iterable[Global___BlobPart] | None = ...,
         expires_ms: _builtins.int = ...,
+        uploader: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "format", b"format", "parts", b"parts", "received_bytes", b"received_bytes", "sha256", b"sha256", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "format", b"format", "parts", b"parts", "received_bytes", b"received_bytes", "sha256", b"sha256", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes", "uploader", b"uploader"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UploadRecord: _TypeAlias = UploadRecord  # noqa: Y015
+
+@_typing.final
+class GranteeRecord(_message.Message):
+    """All rights of one grantee in an account. It is stored under the grantee ID, which is a hash of the
+    kind, the name and the incarnation.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    MAILBOXES_FIELD_NUMBER: _builtins.int
+    RIGHTS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    kind: _builtins.int
+    """The fields of a mailraft.v1.Grantee."""
+    name: _builtins.str
+    incarnation: _builtins.str
+    @_builtins.property
+    def mailboxes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Ascending mailbox numbers, where 0 means the whole account."""
+
+    @_builtins.property
+    def rights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """A bit mask (mailraft.wire.rights) for each of `mailboxes`, which is never 0."""
+
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        kind: _builtins.int = ...,
+        name: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
+        mailboxes: _abc.Iterable[_builtins.int] | None = ...,
+        rights: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "incarnation", b"incarnation", "kind", b"kind", "mailboxes", b"mailboxes", "name", b"name", "rights", b"rights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GranteeRecord: _TypeAlias = GranteeRecord  # noqa: Y015
 
 @_typing.final
 class BlobAccessRecord(_message.Message):
