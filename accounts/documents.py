@@ -16,6 +16,7 @@ from mailraft.accounts.queue import entries
 from mailraft.accounts.scripts import memory
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
+from mailraft.accounts.shares import records as share_records
 from mailraft.accounts.uidls import saved_uidls
 
 # These documents record the progress of a restore into their account.
@@ -85,6 +86,9 @@ KINDS: Final = (
     QUEUED_MAIL := DataKind((entries.PREFIX,), _HAND_OVER, _ON_REQUEST, _ON_REQUEST, _SKIP),
     # Another account must not open for the tokens of this one.
     FORMER_NAMES := DataKind((former_names.PREFIX,), _COPY, _ADD, _SKIP, _SKIP),
+    SHARE_VIEWS := DataKind((share_records.VIEW_PREFIX,), _COPY, _ADD, _SKIP, _SKIP),
+    # Pointers follow the current rights, which the restore of an account leaves unchanged.
+    SHARE_POINTERS := DataKind((share_records.PREFIX,), _COPY, _SKIP, _SKIP, _SKIP),
     JOURNAL := DataKind((JOURNAL_PREFIX,), _SKIP, _SKIP, _SKIP, _SKIP),
     RESTORE_MARKERS := DataKind((RESTORE_PREFIX,), _COPY, _SKIP, _SKIP, _SKIP),
     # The letter case of keywords is stored in attributes of the INBOX.

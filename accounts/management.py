@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from mailraft.accounts.dry_run import check_new_account
 from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.shares.names import TEAM_ATTRIBUTE, is_group_account
 from mailraft.client import AsyncClient, Consistency
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, feature_levels, limits
@@ -91,6 +92,7 @@ async def list_accounts(
     """Return the accounts whose id matches a shell pattern, sorted by id.
 
     `unused_since_ms` selects those whose last login, or creation if they have none, is earlier.
+    It leaves out team mailboxes, which never log in. The accounts of groups are never listed.
     """
     if unused_since_ms is not None:  # Without recorded logins, every account would appear unused.
         feature_levels.require(feature_levels.SESSIONS, (await client.capabilities()).feature_level)
@@ -98,6 +100,8 @@ async def list_accounts(
         each
         async for each in client.list_accounts(page_size=limits.PAGE_SIZE_MAX)
         if fnmatchcase(each.account_id, pattern)
+        and not is_group_account(each.account_id)
+        and (unused_since_ms is None or TEAM_ATTRIBUTE not in each.attributes)
         and (each.disabled or not only_disabled)
         and (
             unused_since_ms is None

@@ -7,6 +7,13 @@ import unicodedata
 from mailraft.client import MailboxRole
 
 INBOX = "INBOX"
+DEFAULT_MAILBOXES = {
+    MailboxRole.SENT: "Sent",
+    MailboxRole.DRAFTS: "Drafts",
+    MailboxRole.TRASH: "Trash",
+    MailboxRole.JUNK: "Junk",
+    MailboxRole.ARCHIVE: "Archive",
+}
 
 # The names that Thunderbird, Apple Mail, Outlook, Gmail, KMail, mutt, Pine and Roundcube use, in
 # lower case.

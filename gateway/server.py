@@ -11,6 +11,7 @@ from typing import Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
+from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.identity import create_resolver
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
@@ -250,6 +251,7 @@ class Gateway:
             sessions=self._sessions,
             sieve_limits=self._filtering.limits,
         )
+        maps = SocketmapServer(addresses, partial(list_delegated_senders, self._client))
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
             "imaps": (self._imap.tls_address, imap.serve),
             "imap": (self._imap.address, imap.serve),
@@ -257,7 +259,7 @@ class Gateway:
             "pop3": (options.pop3.address, pop3.serve),
             "managesieve": (self._managesieve.address, managesieve.serve),
             "lmtp": (options.lmtp, lmtp.serve),
-            "postfix_maps": (options.postfix_maps, SocketmapServer(addresses).serve),
+            "postfix_maps": (options.postfix_maps, maps.serve),
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
             "postfix_policy": (options.postfix_policy, policy.serve),
         }

@@ -9,7 +9,7 @@ only the address itself and the external targets, and LMTP delivers to all local
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -38,6 +38,9 @@ DEPTH_MAX: Final = 10
 TARGETS_MAX: Final = 2 * limits.ALIAS_TARGETS_MAX
 # For Postfix, the members of a longer alias are not looked up one by one to find stale targets.
 DIRECT_CHECK_TARGETS_MAX: Final = 20
+
+# This returns the ids of the accounts that may send mail on behalf of an account.
+DelegateLookup = Callable[[str], Awaitable[Iterable[str]]]
 
 
 class DeliveryTarget(NamedTuple):
@@ -147,10 +150,7 @@ class AddressResolver:
         With `query_backends`, the result can be the account of a user who does not have one yet.
         """
         expansion = await self._expand_owners(name, query_backends=query_backends)
-        accounts = {destination.account_id for destination in expansion.destinations}
-        if expansion.own_account:
-            return expansion.own_account
-        return accounts.pop() if len(accounts) == 1 and not expansion.external else ""
+        return expansion.get_owner()
 
     def create_directory(self) -> AddressDirectory:
         """Return a directory for the lookups of one request, which follow no aliases."""
@@ -160,13 +160,20 @@ class AddressResolver:
         """Return the form that all spellings of a user name have in common."""
         return canonicalize(name, self._domains)
 
-    async def find_senders(self, address: str) -> Sequence[str]:
-        """Return the ids of the accounts that may use the address as their envelope sender."""
+    async def find_senders(
+        self, address: str, list_delegates: DelegateLookup | None = None
+    ) -> Sequence[str]:
+        """Return the ids of the accounts that may use the address as their envelope sender.
+
+        `list_delegates` adds those who may send on behalf of the account that owns the address.
+        """
         expansion = await self._expand_owners(address, query_backends=True)
         accounts = {
             expansion.own_account,
             *(destination.account_id for destination in expansion.destinations),
         }
+        if list_delegates is not None and (owner_id := expansion.get_owner()):
+            accounts.update(await list_delegates(owner_id))
         return sorted(accounts - {""})
 
     async def is_known(self, address: str) -> bool:
@@ -290,6 +297,13 @@ class _Expansion:
         self._targets: dict[tuple[MailAddress, str], Sequence[_AliasTarget]] = {}
         self._target_count = 0
         self._pacer = Pacer()
+
+    def get_owner(self) -> str:
+        """Return the id of the one account to which the expanded address belongs, or ""."""
+        if self.own_account:
+            return self.own_account
+        accounts = {destination.account_id for destination in self.destinations}
+        return accounts.pop() if len(accounts) == 1 and not self.external else ""
 
     async def find(self, address: MailAddress) -> DirectoryEntry | None:
         """Return the account or alias that matches the address, or None.

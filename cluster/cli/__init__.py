@@ -28,6 +28,8 @@ COMMANDS = {
     "gateway": ("mailraft.cluster.cli.start.processes", "gateway", START),
     "account": ("mailraft.cluster.cli.mail.account", "app", MAIL),
     "alias": ("mailraft.cluster.cli.mail.alias", "aliases", MAIL),
+    "share": ("mailraft.cluster.cli.mail.share", "app", MAIL),
+    "group": ("mailraft.cluster.cli.mail.group", "app", MAIL),
     "domain": ("mailraft.cluster.cli.mail.domain", "app", MAIL),
     "mailbox": ("mailraft.cluster.cli.mail.mailbox", "app", MAIL),
     "mail": ("mailraft.cluster.cli.mail.mail", "app", MAIL),

@@ -9,6 +9,7 @@ from contextlib import suppress
 from cachetools import LRUCache
 
 from mailraft.accounts.retry import write_once
+from mailraft.accounts.special_use import DEFAULT_MAILBOXES
 from mailraft.client import AsyncClient, MailboxRole, MailraftError, errors
 from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.mailboxes import attributes, folders, names
@@ -16,13 +17,6 @@ from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.v1 import account_pb2, mailbox_pb2
 from mailraft.wire import limits
 
-DEFAULT_MAILBOXES = {
-    MailboxRole.SENT: "Sent",
-    MailboxRole.DRAFTS: "Drafts",
-    MailboxRole.TRASH: "Trash",
-    MailboxRole.JUNK: "Junk",
-    MailboxRole.ARCHIVE: "Archive",
-}
 _TIMEOUT_S = 10.0
 _ACCOUNTS_CACHED_MAX = 100_000
 log = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.accounts.addresses.directory import UnusableNameError
-from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
+from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError, DelegateLookup
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
@@ -33,8 +33,10 @@ _NOT_FOUND: Final = "NOTFOUND "
 class SocketmapServer:
     """A socketmap server for the Postfix lookup tables `mailboxes`, `aliases` and `senders`."""
 
-    def __init__(self, addresses: AddressResolver) -> None:
-        self._addresses = addresses
+    def __init__(
+        self, addresses: AddressResolver, list_delegates: DelegateLookup | None = None
+    ) -> None:
+        self._addresses, self._list_delegates = addresses, list_delegates
         self._maps: dict[str, Callable[[str], Awaitable[Sequence[str]]]] = {
             "mailboxes": self._look_up_mailbox,
             "aliases": addresses.expand_alias,
@@ -74,7 +76,8 @@ class SocketmapServer:
         return [address] if await self._addresses.is_known(address) else []
 
     async def _look_up_senders(self, address: str) -> Sequence[str]:
-        return [sasl_username(each) for each in await self._addresses.find_senders(address)]
+        senders = await self._addresses.find_senders(address, self._list_delegates)
+        return [sasl_username(each) for each in senders]
 
 
 async def _read_netstring(stream: ProtocolStream) -> bytes | None:

@@ -26,8 +26,9 @@ async def list_(session: CommandSession) -> None:
     """
     from mailraft.accounts.aliases.references import list_entries
     from mailraft.accounts.renaming.intents import get_domain
+    from mailraft.accounts.shares.names import is_group_account
 
-    entries = await list_entries(session.client)
+    entries = [e for e in await list_entries(session.client) if not is_group_account(e.name)]
     accounts = Counter(get_domain(each.name) for each in entries if each.is_account)
     aliases = Counter(get_domain(each.name) for each in entries if not each.is_account)
     rows = [(each, accounts[each], aliases[each]) for each in sorted(accounts | aliases)]

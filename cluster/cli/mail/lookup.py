@@ -37,7 +37,7 @@ async def resolve(
     from mailraft.accounts.address_report import resolve_address
 
     client = session.client
-    local_domains = await _choose_domains(session, domains)
+    local_domains = await choose_domains(session, domains)
     destinations, owner, warnings = await resolve_address(client, address, local_domains)
     documents = [
         {"account": account, "extension": extension, "login": account == owner}
@@ -66,7 +66,7 @@ async def check_password(
     from mailraft.accounts.logins import passwords
 
     client = session.client
-    local_domains = await _choose_domains(session, domains)
+    local_domains = await choose_domains(session, domains)
     account = await passwords.find_enabled_account(client, user, local_domains)
     if dry_run:
         session.print_result(f"check a password of {account}", {"account": account}, dry=True)
@@ -81,7 +81,8 @@ async def check_password(
     session.print_result(f"accepted the {label} of {account}", {"account": account, "name": name})
 
 
-async def _choose_domains(session: CommandSession, named: list[str] | None) -> list[str]:
+async def choose_domains(session: CommandSession, named: list[str] | None) -> list[str]:
+    """Return the named local domains, or else those that the running gateways report."""
     from mailraft.accounts.address_report import find_local_domains
 
     return named or await find_local_domains(session.find_admin_client())

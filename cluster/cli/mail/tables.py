@@ -132,13 +132,18 @@ async def export_accounts(
     Example: mailraft account export users
     """
     from mailraft.accounts.logins import exporting as account_export
+    from mailraft.accounts.shares.names import is_group_account
     from mailraft.client import Consistency
 
     _check_destination(file, force=force)
     listing = session.client.list_accounts(
         page_size=PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
     )
-    accounts = [each async for each in listing if fnmatchcase(each.account_id, pattern)]
+    accounts = [
+        each
+        async for each in listing
+        if fnmatchcase(each.account_id, pattern) and not is_group_account(each.account_id)
+    ]
     with show_progress("exported", len(accounts), in_bytes=False) as bar:
         table = await account_export.export_accounts(session.client, accounts, bar)
     _write_table(session, file, table, "accounts", dry_run=dry_run)

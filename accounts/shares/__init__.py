@@ -1,0 +1,1 @@
+"""The rules for shared mailboxes, teams and groups. The nodes enforce the rights themselves."""

@@ -1,0 +1,253 @@
+"""Lists, grants and revokes the rights in one account, by the names that people use."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+from mailraft.accounts.addresses.rename_intents import CopyMark
+from mailraft.accounts.retry import write_once
+from mailraft.accounts.shares import names
+from mailraft.accounts.shares.errors import InvalidGrantError, UnknownGranteeError
+from mailraft.accounts.shares.grantees import filter_current, find_grantee_account
+from mailraft.accounts.shares.pointers import add_pointer
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.v1 import common_pb2, rights_pb2
+from mailraft.v1.common_pb2 import Grantee, Principal
+from mailraft.v1.rights_pb2 import Grant, RightsChange
+from mailraft.wire import feature_levels, limits
+from mailraft.wire.rights import LETTERS, format_letters, parse_letters
+
+RIGHTS_BY_LEVEL: Final = {"read": "lr", "write": "lrswipte", "full": LETTERS}
+_MODES: Final = {
+    "=": rights_pb2.RIGHTS_MODE_REPLACE,
+    "+": rights_pb2.RIGHTS_MODE_ADD,
+    "-": rights_pb2.RIGHTS_MODE_REMOVE,
+}
+_T = TypeVar("_T")
+
+
+class AclEntry(NamedTuple):
+    """The rights of one grantee in a mailbox, as GETACL reports them."""
+
+    identifier: str
+    rights: str
+
+
+class _NamedGrantee(NamedTuple):
+    """The meaning of an identifier. `current` is None if no rights can be granted to it."""
+
+    current: Grantee | None
+    grants: list[Grant]
+
+
+def parse_rights(text: str) -> str:
+    """Return the letters for `read`, `write`, `full` or letters. Raises InvalidGrantError."""
+    return _sort_letters(RIGHTS_BY_LEVEL.get(text, text))
+
+
+def split_changes(changes: Sequence[_T]) -> Iterator[Sequence[_T]]:
+    """Yield changes of rights in batches that each fit into one call."""
+    for start in range(0, len(changes), limits.RIGHTS_CHANGES_MAX):
+        yield changes[start : start + limits.RIGHTS_CHANGES_MAX]
+
+
+def build_revocation(grant: Grant) -> Grant:
+    """Return the change that removes a grant."""
+    return Grant(mailbox_id=grant.mailbox_id, grantee=grant.grantee)
+
+
+async def require_sharing(client: AsyncClient) -> None:
+    """Raise FeatureNotEnabledError unless the cluster can store rights."""
+    feature_levels.require(feature_levels.SHARING, (await client.capabilities()).feature_level)
+
+
+async def resolve_grantee(
+    client: AsyncClient, identifier: str, owner_id: str, policy: SharingPolicy
+) -> Grantee:
+    """Return the grantee to which an owner, who need not exist yet, may give rights.
+
+    Raises UnknownGranteeError or InvalidGrantError.
+    """
+    grantee = (await _look_up(client, identifier, owner_id, policy, ())).current
+    if grantee is None:
+        raise _build_unknown_error(identifier)
+    return grantee
+
+
+class AccessList:
+    """The grants of one incarnation of an account. The mailbox id "" means the whole account.
+
+    With an `actor`, the node requires that user to have the right `a`. With `dry_run`, changes are
+    checked but not written. `on_grant` is called after rights have been granted. The methods raise
+    SharingError or MailraftError.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        owner_id: str,
+        incarnation: str,
+        policy: SharingPolicy,
+        actor: Principal | None = None,
+        *,
+        dry_run: bool = False,
+        on_grant: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._client, self._owner_id, self._incarnation = client, owner_id, incarnation
+        self._policy, self._dry_run, self._on_grant = policy, dry_run, on_grant
+        owner = client.for_incarnation(owner_id, incarnation)
+        self._owner = owner if actor is None else owner.for_principal(actor)
+
+    async def list_entries(self, mailbox_id: str) -> list[AclEntry]:
+        """Return the rights that each grantee has in a mailbox or in the whole account."""
+        letters: defaultdict[str, str] = defaultdict(str)
+        for each in await filter_current(self._client, await self._read(mailbox_id)):
+            letters[names.format_identifier(each.grantee, names.IMAP_GROUP_PREFIX)] += each.rights
+        return sorted(AclEntry(name, _sort_letters(each)) for name, each in letters.items() if each)
+
+    async def change(
+        self,
+        mailbox_id: str,
+        identifier: str,
+        rights: str,
+        mode: str = "=",
+        *,
+        send_as: bool = False,
+    ) -> Grantee:
+        """Replace ("="), add ("+") or remove ("-") rights, and return the grantee."""
+        rights = _sort_letters(rights)
+        current, existing = await self._look_up(mailbox_id, identifier)
+        if send_as and (mailbox_id or identifier.lower() == names.ANYONE):
+            raise InvalidGrantError("send-as needs a whole account, and a user or a group")
+        if mailbox_id:
+            await self._check_account_grants(existing, rights, mode)
+        own = [each for each in existing if each.mailbox_id == mailbox_id]
+        is_granting = mode != "-" and bool(rights or send_as)
+        if is_granting and current is not None:
+            await self._add_pointer(current)
+            grantees = [current]
+        elif is_granting and not (own and set(rights) <= set(own[0].rights) and not send_as):
+            # Rights that the policy would no longer allow can be reduced, but not extended.
+            raise _build_unknown_error(identifier)
+        else:
+            grantees = [each.grantee for each in own[: 1 if is_granting else None]]
+        changes = [
+            RightsChange(grant=build_revocation(each))
+            for each in own
+            if mode == "=" and each.grantee not in grantees
+        ]
+        for each in grantees:
+            grant = Grant(mailbox_id=mailbox_id, grantee=each, rights=rights, send_as=send_as)
+            changes.append(RightsChange(grant=grant, mode=_MODES[mode]))
+        await self._write(changes)
+        if is_granting:
+            self._on_grant()
+        return existing[0].grantee if current is None else current
+
+    async def revoke(self, identifier: str, mailbox_id: str = "") -> list[Grant]:
+        """Remove a grantee's grant for one mailbox, or else all its grants, and return them."""
+        _, grants = await self._look_up(mailbox_id, identifier)
+        if mailbox_id:
+            await self._check_account_grants(grants, "", "=")
+            grants = [each for each in grants if each.mailbox_id]
+        revoked = list(grants)
+        while grants:
+            await self._write([build_revocation(each) for each in grants])
+            if mailbox_id or self._dry_run:
+                break
+            # A mailbox that was created in the meantime has inherited the grant of its parent.
+            _, grants = await _look_up(
+                self._client, identifier, self._owner_id, self._policy, await self._read("")
+            )
+            grants = [each for each in grants if each not in revoked]
+            revoked += grants
+        return revoked
+
+    async def _read(self, mailbox_id: str) -> list[Grant]:
+        return await self._owner.list_rights(
+            self._owner_id, mailbox_id, consistency=Consistency.LINEARIZABLE
+        )
+
+    async def _look_up(self, mailbox_id: str, identifier: str) -> _NamedGrantee:
+        # This read comes first, so that an actor without the right `a` learns and writes nothing.
+        if not (grants := await self._read(mailbox_id)):
+            await require_sharing(self._client)
+        found = await _look_up(self._client, identifier, self._owner_id, self._policy, grants)
+        if found.current is None and not found.grants:
+            raise _build_unknown_error(identifier)
+        return found
+
+    async def _check_account_grants(self, grants: list[Grant], rights: str, mode: str) -> None:
+        """Refuse a revocation for one mailbox that would appear to succeed, but have no effect."""
+        removed = {"=": set(LETTERS) - set(rights), "+": set(), "-": set(rights)}[mode]
+        covering = [each for each in grants if not each.mailbox_id and removed & set(each.rights)]
+        for each in await filter_current(self._client, covering):
+            raise InvalidGrantError(
+                f"{names.format_identifier(each.grantee)} has the rights {each.rights} in the "
+                "whole account, so they cannot be revoked for one mailbox"
+            )
+
+    async def _add_pointer(self, grantee: Grantee) -> None:
+        try:
+            await add_pointer(
+                self._client, grantee, self._owner_id, self._incarnation, dry_run=self._dry_run
+            )
+        except errors.AccountNotFoundError:  # A caller would take this for the owner's deletion.
+            raise _build_unknown_error(names.format_identifier(grantee)) from None
+
+    async def _write(self, changes: Sequence[Grant | RightsChange]) -> None:
+        for batch in split_changes(() if self._dry_run else changes):
+            await write_once(self._owner.set_rights, self._owner_id, batch)
+
+
+async def _look_up(
+    client: AsyncClient,
+    identifier: str,
+    owner_id: str,
+    policy: SharingPolicy,
+    grants: Sequence[Grant],
+) -> _NamedGrantee:
+    if identifier.startswith("-"):
+        raise InvalidGrantError("negative rights are not supported")
+    named = names.parse_identifier(identifier)
+    grants = [each for each in grants if each.grantee.kind == named.kind]
+    if named.kind == common_pb2.GRANTEE_KIND_ANYONE:
+        return _NamedGrantee(named, grants)
+    exact = [each for each in grants if each.grantee.name == named.name]
+    try:
+        # A name that the list shows keeps its meaning, even if it is also another user's address.
+        if listed := await filter_current(client, exact):
+            is_allowed = policy.allows(owner_id, named.name)
+            return _NamedGrantee(listed[0].grantee if is_allowed else None, exact)
+    except (errors.UnavailableError, errors.TimedOutError):
+        return _NamedGrantee(None, exact)  # A revocation does not need the grantee's shard.
+    account = await find_grantee_account(client, named, owner_id, policy.domains)
+    if account is None:
+        return _NamedGrantee(None, exact)
+    if account.account_id == owner_id:
+        raise InvalidGrantError("the owner always has all rights")
+    grantee, mark = names.to_grantee(account), CopyMark.read(account)
+    # An interrupted rename has yet to transfer the grants of the former name.
+    spellings = {named.name, grantee.name, names.make_grantee(mark.old).name if mark else ""}
+    return _NamedGrantee(
+        grantee if policy.allows(owner_id, account.account_id) else None,
+        [each for each in grants if each.grantee.name in spellings],
+    )
+
+
+def _sort_letters(rights: str) -> str:
+    try:
+        return format_letters(parse_letters(rights))
+    except ValueError as error:
+        raise InvalidGrantError(f"rights {error}") from None
+
+
+def _build_unknown_error(identifier: str) -> UnknownGranteeError:
+    # The message is the same in both cases, so that the names of other domains cannot be probed.
+    return UnknownGranteeError(
+        f"the user or group {identifier!a} does not exist, or is in another domain",
+        "create it first, or add --across-domains",
+    )

@@ -1,0 +1,83 @@
+"""The names of grantees, and of the accounts that represent groups.
+
+A group is an account without an address or a login. It holds the pointers that its members have in
+common. Each domain can also have such an account for the pointers of `anyone`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mailraft.v1 import account_pb2, common_pb2
+from mailraft.v1.common_pb2 import Grantee
+
+ANYONE: Final = "anyone"
+GROUP_ACCOUNT_PREFIX: Final = "$group:"
+# IMAP marks a group as Dovecot does. Commands use a word, because a shell expands a dollar sign.
+IMAP_GROUP_PREFIX, COMMAND_GROUP_PREFIX = "$", "group:"
+TEAM_ATTRIBUTE: Final = "mailraft.team"
+EXTERNAL_GROUP_ATTRIBUTE: Final = "mailraft.group.external"
+
+GranteeKey = tuple[int, str, str]
+
+
+def is_group_account(account_id: str) -> bool:
+    """Return whether an account represents a group or `anyone`, instead of holding mail."""
+    return account_id.startswith(GROUP_ACCOUNT_PREFIX)
+
+
+def is_anyone_account(account_id: str) -> bool:
+    """Return whether an account holds the pointers of `anyone` for a domain."""
+    return account_id.partition("@")[0] == GROUP_ACCOUNT_PREFIX + ANYONE
+
+
+def get_anyone_account(account_id: str) -> str:
+    """Return the account that holds the pointers of `anyone` in the domain of an account."""
+    _, at, domain = account_id.rpartition("@")
+    # The nodes compare domains in the same way (GRANTEE_KIND_ANYONE).
+    return GROUP_ACCOUNT_PREFIX + ANYONE + (f"@{domain.encode().lower().decode()}" if at else "")
+
+
+def make_grantee(account_id: str, incarnation: str = "") -> Grantee:
+    """Return the grantee for the account of a user or of a group."""
+    is_group = is_group_account(account_id)
+    return Grantee(
+        kind=common_pb2.GRANTEE_KIND_GROUP if is_group else common_pb2.GRANTEE_KIND_ACCOUNT,
+        name=account_id.removeprefix(GROUP_ACCOUNT_PREFIX),
+        incarnation=incarnation,
+    )
+
+
+def to_grantee(account: account_pb2.Account) -> Grantee:
+    """Return the grantee for the current incarnation of an account."""
+    return make_grantee(account.account_id, account.incarnation)
+
+
+def get_grantee_key(grantee: Grantee) -> GranteeKey:
+    """Return a hashable value that identifies a grantee."""
+    return grantee.kind, grantee.name, grantee.incarnation
+
+
+def get_holder_id(grantee: Grantee, owner_id: str = "") -> str:
+    """Return the account that holds a grantee's pointers. For `anyone`, it depends on the owner."""
+    if grantee.kind == common_pb2.GRANTEE_KIND_ANYONE:
+        return get_anyone_account(owner_id)
+    is_group = grantee.kind == common_pb2.GRANTEE_KIND_GROUP
+    return GROUP_ACCOUNT_PREFIX * is_group + grantee.name
+
+
+def format_identifier(grantee: Grantee, group_prefix: str = COMMAND_GROUP_PREFIX) -> str:
+    """Return the identifier (RFC 4314 section 2) under which a grantee is shown."""
+    if grantee.kind == common_pb2.GRANTEE_KIND_ANYONE:
+        return ANYONE
+    return group_prefix * (grantee.kind == common_pb2.GRANTEE_KIND_GROUP) + grantee.name
+
+
+def parse_identifier(identifier: str) -> Grantee:
+    """Return the kind and the name that an identifier states, without looking the name up."""
+    if identifier.lower() == ANYONE:
+        return Grantee(kind=common_pb2.GRANTEE_KIND_ANYONE)
+    for prefix in (IMAP_GROUP_PREFIX, COMMAND_GROUP_PREFIX):
+        if identifier.startswith(prefix):
+            return Grantee(kind=common_pb2.GRANTEE_KIND_GROUP, name=identifier.removeprefix(prefix))
+    return Grantee(kind=common_pb2.GRANTEE_KIND_ACCOUNT, name=identifier)

@@ -1,0 +1,108 @@
+"""The documents in which a grantee's account records the accounts that share with it.
+
+A *pointer* names an owner and grants nothing. A *view* holds one user's subscriptions to the
+mailboxes of an owner, and their last known names. They are separate, because a pointer can belong
+to a group.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Self, Unpack
+from urllib.parse import quote, unquote
+
+from mailraft.client import AsyncClient, Consistency, PutDocument
+from mailraft.client.options import ReadArgs
+from mailraft.v1.document_pb2 import Document
+from mailraft.wire import limits, tokens
+
+PREFIX: Final = "shares/"
+VIEW_PREFIX: Final = f"{PREFIX}views/"
+
+
+class SharePointer(NamedTuple):
+    """The note in the account `holder_id` that one incarnation of an owner may share with it."""
+
+    holder_id: str
+    owner_id: str
+    incarnation: str
+    etag: str
+    modified_time_ms: int
+
+
+@dataclass(slots=True)
+class ShareView:
+    """What one user knows of an owner's mailboxes. `etag` is None until the view is stored."""
+
+    incarnation: str = ""
+    names: list[str] = field(default_factory=list)
+    unsubscribed: set[str] = field(default_factory=set)
+    etag: str | None = None
+
+    @classmethod
+    def parse(cls, document: Document) -> Self:
+        """Return the view in a document, or an empty one if the document is not valid."""
+        try:
+            values = json.loads(document.content)
+            names, unsubscribed = map(str, values["names"]), map(str, values["unsubscribed"])
+            return cls(str(values["incarnation"]), list(names), set(unsubscribed), document.etag)
+        except (ValueError, KeyError, TypeError):
+            return cls(etag=document.etag)
+
+    def build_change(self, owner_id: str) -> PutDocument:
+        """Return the change that stores this view, unless another session has changed it."""
+        values = {
+            "incarnation": self.incarnation,
+            "names": self.names,
+            "unsubscribed": sorted(self.unsubscribed),
+        }
+        content = json.dumps(values, ensure_ascii=False).encode()
+        return PutDocument(
+            locate_view(owner_id), content, if_etag=self.etag, if_absent=self.etag is None
+        )
+
+
+@dataclass(slots=True)
+class ShareRecords:
+    """The pointers and the views of one account, each by the id of the owner."""
+
+    pointers: dict[str, SharePointer] = field(default_factory=dict)
+    views: dict[str, ShareView] = field(default_factory=dict)
+
+
+def locate_pointer(owner_id: str) -> str:
+    """Return the name of the document that points to an owner."""
+    return PREFIX + quote(owner_id, safe="@$:")
+
+
+def locate_view(owner_id: str) -> str:
+    """Return the name of the document that holds a user's view of an owner."""
+    return VIEW_PREFIX + quote(owner_id, safe="@$:")
+
+
+async def read_records(
+    client: AsyncClient, holder_id: str, **args: Unpack[ReadArgs]
+) -> ShareRecords:
+    """Return the current pointers and views of an account."""
+    records = ShareRecords()
+    args.setdefault("consistency", Consistency.LEASE)
+    async for each in client.list_documents(
+        holder_id, PREFIX, with_content=True, page_size=limits.PAGE_SIZE_MAX, **args
+    ):
+        owner_id = unquote(each.name.rpartition("/")[2])
+        if each.name.startswith(VIEW_PREFIX):
+            records.views[owner_id] = ShareView.parse(each)
+        elif _is_incarnation(incarnation := each.content.decode(errors="replace")):
+            records.pointers[owner_id] = SharePointer(
+                holder_id, owner_id, incarnation, each.etag, each.modified_time_ms
+            )
+    return records
+
+
+def _is_incarnation(text: str) -> bool:
+    try:
+        tokens.decode_incarnation(text)
+    except ValueError:  # An application may have used this collection before mailraft did.
+        return False
+    return True

@@ -1,0 +1,223 @@
+"""The `mailraft share` commands, which create team mailboxes and grant, revoke and list rights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from mailraft.cluster.cli.mail.account import MaxBytesOption
+from mailraft.cluster.cli.mail.lookup import LocalDomainsOption
+from mailraft.cluster.cli.mail.sharing_options import (
+    AcrossDomainsOption,
+    MembersOption,
+    load_policy,
+)
+from mailraft.cluster.cli.output import emit, print_warnings
+from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
+from mailraft.cluster.errors import SettingsError
+
+if TYPE_CHECKING:
+    from mailraft.accounts.shares.reports import GrantDescription
+
+app = typer.Typer(
+    help="Shared mailboxes: create, grant, revoke, list.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+
+OwnerArgument = Annotated[
+    str, typer.Argument(metavar="OWNER", help="The account that has the mailboxes.")
+]
+GranteeArgument = Annotated[
+    str,
+    typer.Argument(metavar="GRANTEE", help="A user, group:NAME, or anyone for the owner's domain."),
+]
+MailboxOption = Annotated[
+    str | None,
+    typer.Option("--mailbox", help="Only this mailbox (path, ID or INBOX), without its children."),
+]
+HEADERS = ("OWNER", "MAILBOX", "GRANTEE", "RIGHTS", "SEND-AS", "MEMBERS")
+
+
+@app.command()
+@client_command
+async def create(
+    session: CommandSession,
+    address: Annotated[
+        str, typer.Argument(metavar="ADDRESS", help="The team's address, which is its account ID.")
+    ],
+    members: MembersOption = None,
+    max_bytes: MaxBytesOption = None,
+    across_domains: AcrossDomainsOption = False,
+    domains: LocalDomainsOption = None,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Create a team mailbox, which has no password.
+
+    A member is a user or group:NAME. Members see all its mailboxes below Shared/ADDRESS, may send
+    from its address, and can edit its Sieve scripts. Repeat the command to add members.
+
+    Example: mailraft share create info@example.org --member alice --member bob
+    """
+    from mailraft.accounts.shares.teams import create_team
+
+    policy = await load_policy(session, domains, across_domains=across_domains)
+    team = await create_team(
+        session.client, address, members or (), policy, max_bytes=max_bytes, dry_run=dry_run
+    )
+    document = {"account": address, "members": team.members}
+    session.print_result(
+        f"shared {address} members={','.join(team.members)}", document, dry=dry_run
+    )
+    print_warnings(team.warnings)
+
+
+@app.command()
+@client_command
+async def grant(
+    session: CommandSession,
+    owner: OwnerArgument,
+    grantee: GranteeArgument,
+    mailbox: MailboxOption = None,
+    rights: Annotated[
+        str | None,
+        typer.Option(
+            "--rights",
+            metavar="RIGHTS",
+            help="read, write, full, or letters of RFC 4314. Default: read, except that --send-as "
+            "alone leaves the rights unchanged.",
+        ),
+    ] = None,
+    send_as: Annotated[
+        bool, typer.Option("--send-as", help="Allow sending from the owner's addresses.")
+    ] = False,
+    across_domains: AcrossDomainsOption = False,
+    domains: LocalDomainsOption = None,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Give rights in an account or in one mailbox.
+
+    Without --mailbox, the rights apply to all present and future mailboxes. They replace the
+    grantee's earlier grant for the same mailbox or account.
+
+    Example: mailraft share grant alice bob --mailbox Projects --rights write
+
+    Example: mailraft share grant alice group:assistants --rights full --send-as
+    """
+    from mailraft.accounts.shares import grants, reports
+    from mailraft.v1.rights_pb2 import Grant
+
+    is_send_only = rights is None and send_as
+    letters = "" if is_send_only else grants.parse_rights("read" if rights is None else rights)
+    policy = await load_policy(session, domains, across_domains=across_domains)
+    account = await reports.get_named_account(session.client, owner, policy.domains)
+    owner, mailbox_id = (
+        account.account_id,
+        await _find_mailbox_id(session, account.account_id, mailbox),
+    )
+    acl = grants.AccessList(session.client, owner, account.incarnation, policy, dry_run=dry_run)
+    mode = "+" if is_send_only else "="
+    found = await acl.change(mailbox_id, grantee, letters, mode, send_as=send_as)
+    granted = Grant(mailbox_id=mailbox_id, grantee=found, rights=letters, send_as=send_as)
+    described = await reports.describe_grants(session.client, owner, [granted])
+    _print_change(session, "granted", described, dry_run=dry_run)
+
+
+@app.command()
+@client_command
+async def revoke(
+    session: CommandSession,
+    owner: OwnerArgument,
+    grantee: GranteeArgument,
+    mailbox: MailboxOption = None,
+    domains: LocalDomainsOption = None,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Remove a grantee's rights and send-as.
+
+    Without --mailbox, all grants of the grantee in this account are removed. Open connections lose
+    the rights at once. A warning names each group through which the user still has access.
+
+    Example: mailraft share revoke info@example.org bob
+    """
+    from mailraft.accounts.shares import grants, reports
+
+    client, policy = session.client, await load_policy(session, domains, across_domains=True)
+    account = await reports.get_named_account(client, owner, policy.domains)
+    owner, mailbox_id = (
+        account.account_id,
+        await _find_mailbox_id(session, account.account_id, mailbox),
+    )
+    acl = grants.AccessList(client, owner, account.incarnation, policy, dry_run=dry_run)
+    revoked = await reports.describe_grants(client, owner, await acl.revoke(grantee, mailbox_id))
+    _print_change(session, "revoked", revoked, dry_run=dry_run)
+    print_warnings(await reports.describe_other_access(client, owner, mailbox_id, grantee, policy))
+
+
+@app.command("list")
+@client_command
+async def list_(
+    session: CommandSession,
+    owner: Annotated[
+        str | None, typer.Argument(metavar="OWNER", help="List who has rights in this account.")
+    ] = None,
+    mailbox: MailboxOption = None,
+    user: Annotated[
+        str | None,
+        typer.Option("--user", metavar="ACCOUNT", help="List what is shared with this user."),
+    ] = None,
+    domains: LocalDomainsOption = None,
+) -> None:
+    """List who can use which shared mailboxes.
+
+    The mailbox * stands for the whole account. Without OWNER and --user, every account is read.
+
+    Example: mailraft share list info@example.org
+
+    Example: mailraft share list --user alice
+    """
+    from mailraft.accounts.shares import reports
+
+    if owner is not None and user is not None:
+        raise SettingsError("an owner cannot be combined with --user", "omit one of them")
+    if mailbox is not None and owner is None:
+        raise SettingsError("--mailbox needs an owner", "mailraft share list OWNER --mailbox PATH")
+    client, name = session.client, user if owner is None else owner
+    if name is None:
+        listed = await reports.list_all(client)
+    else:
+        policy = await load_policy(session, domains)
+        account = await reports.get_named_account(client, name, policy.domains)
+        if owner is None:
+            listed = await reports.list_received(client, account)
+        else:
+            mailbox_id = await _find_mailbox_id(session, account.account_id, mailbox)
+            listed = await reports.list_given(client, account.account_id, mailbox_id)
+    emit(session.output, [each._asdict() for each in listed], HEADERS, [*map(_format_row, listed)])
+
+
+async def _find_mailbox_id(session: CommandSession, owner: str, mailbox: str | None) -> str:
+    if mailbox == "":  # An unset shell variable must not share the whole account.
+        raise SettingsError("--mailbox is empty", "omit it to mean the whole account")
+    return "" if mailbox is None else (await session.client.find_mailbox(owner, mailbox)).id
+
+
+def _print_change(
+    session: CommandSession, verb: str, grants: Sequence[GrantDescription], *, dry_run: bool
+) -> None:
+    document = [each._asdict() for each in grants]
+    session.print_result(f"{verb} grants={len(grants)}", document, dry=dry_run)
+    session.print_table(HEADERS[:-1], [_format_row(each)[:-1] for each in grants])
+
+
+def _format_row(grant: GrantDescription) -> tuple[object, ...]:
+    return (
+        grant.owner,
+        grant.mailbox or "*",
+        grant.grantee,
+        grant.rights or "-",
+        "yes" if grant.send_as else "no",
+        " ".join(grant.members),
+    )
