@@ -100,6 +100,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.Command.set_rights": SHARING,
         "mailraft.internal.v1.Reply.rights": SHARING,
         "mailraft.internal.v1.GranteeRecord": SHARING,
+        "mailraft.internal.v1.GrantSummaryRecord": SHARING,
         "mailraft.internal.v1.UploadRecord.uploader": SHARING,
         "mailraft.internal.v1.Command.split": SPLITS,
         "mailraft.internal.v1.Reply.split": SPLITS,

@@ -39,6 +39,8 @@ class ClientBase:
         self._transport = Transport(settings)
         self._guard: IncarnationGuard | None = None  # Only views from for_incarnation() set this.
         self._principal: common_pb2.Principal | None = None  # See for_principal().
+        # A client without the cluster map learns the feature level by asking. Views share this set.
+        self._confirmed_levels: set[int] = set()
 
     def _find_guard(self, account_id: str) -> IncarnationGuard | None:
         guard = self._guard
@@ -101,7 +103,9 @@ class ClientBase:
 
         This check cannot be left to the leader, because an older one ignores unknown fields.
         """
-        feature_levels.require(needed, self._find_feature_level(needed, args))
+        if needed not in self._confirmed_levels:
+            feature_levels.require(needed, self._find_feature_level(needed, args))
+            self._confirmed_levels.add(needed)
 
     def _attach_principal(self, request: Any, deadline_s: float) -> None:
         """Name this view's principal in a request, once every node is known to enforce it."""

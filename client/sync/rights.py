@@ -12,6 +12,7 @@ from mailraft.client import calls
 from mailraft.client.calls import Mailbox
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.client.sync.base import ClientBase
+from mailraft.v1 import common_pb2
 from mailraft.v1 import rights_pb2 as pb
 from mailraft.wire import feature_levels, limits
 
@@ -43,11 +44,18 @@ class RightsCalls(ClientBase):
         return calls.require_level_met(response.served, response.state)
 
     def list_rights(
-        self, account_id: str, mailbox: Mailbox = "", **args: Unpack[ReadArgs]
+        self,
+        account_id: str,
+        mailbox: Mailbox = "",
+        *,
+        grantee: common_pb2.Grantee | None = None,
+        account_wide_only: bool = False,
+        **args: Unpack[ReadArgs],
     ) -> list[pb.Grant]:
         """Return all grants of an account, or those for one mailbox and for the whole account.
 
-        There are none below feature level 5. Raises MailboxNotFoundError or RightsMissingError.
+        `grantee` selects the grants to one kind and name, of any incarnation. There are no grants
+        below feature level 5. Raises MailboxNotFoundError or RightsMissingError.
         """
         if self._find_feature_level(feature_levels.SHARING, args) < feature_levels.SHARING:
             return []
@@ -58,6 +66,8 @@ class RightsCalls(ClientBase):
             request = pb.ListRightsRequest(
                 account_id=account_id,
                 mailbox_id=mailbox_id,
+                grantee=grantee,
+                account_wide_only=account_wide_only,
                 page_size=limits.PAGE_SIZE_MAX,
                 page_token=page_token,
             )

@@ -150,6 +150,7 @@ _UPLOAD, _PASSWORD = 19, 20
 _DOCUMENT_SUMMARY, _DOCUMENT, _DOCUMENT_EXPIRY, _DOCUMENT_CONTENT = range(21, 25)
 _LAST_LOGIN = 25
 _MAILBOX_TOMBSTONE = 26
+_GRANT_SUMMARY, _GRANTEE = 27, 28
 _TOMBSTONE = 255  # Sorts after every other row of its account.
 _TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
 # These formats encode a row family followed by the fields of its keys.
@@ -374,6 +375,16 @@ def password(prefix: bytes, name: bytes = b"") -> bytes:
 def last_login(prefix: bytes) -> bytes:
     """Return the key of the time of an account's last login."""
     return prefix + bytes((_LAST_LOGIN,))
+
+
+def grant_summary(prefix: bytes) -> bytes:
+    """Return the key of the totals of an account's grants."""
+    return prefix + bytes((_GRANT_SUMMARY,))
+
+
+def grantee(prefix: bytes, grantee_id: bytes = b"") -> bytes:
+    """Return the key of all rights that one grantee has in an account."""
+    return prefix + bytes((_GRANTEE,)) + grantee_id
 
 
 def document_summary(prefix: bytes) -> bytes:

@@ -31,9 +31,12 @@ from mailraft.node.mailstore.messages import (
     undelete,
     uploads,
 )
+from mailraft.node.mailstore.rights import commands as grant_commands
+from mailraft.node.mailstore.rights import write_rules
 from mailraft.node.mailstore.splits import commands as splits
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
+from mailraft.v1 import error_pb2
 
 # After this many commands of an entry have fallen back to Python, the native core is not called
 # again for that entry, because each call examines all remaining commands.
@@ -142,6 +145,8 @@ def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> 
         reply = _handle(context, command)
     except MailstoreError as error:
         txn.rollback()
+        if command.grantee_ids and error.reason == error_pb2.ERROR_REASON_OVER_QUOTA:
+            error.metadata.clear()  # The usage includes hidden mailboxes.
         reply = command_pb2.Reply(format=rules.FORMAT, refusal=error.to_refusal())
     if not reply.HasField("cold"):  # A recall deletes the bodies that it carries.
         blobs.free_unreferenced(context)
@@ -165,12 +170,15 @@ def _handle(context: CommandContext, command: command_pb2.Command) -> command_pb
     ):
         account_id = getattr(getattr(command, action), "account_id", "")
         incarnations.check(context.txn, account_id, command.incarnation)
+    if command.grantee_ids:
+        write_rules.check_action(action)
     match action:
         case "deliver":
             return delivery.deliver(context, command)
         case "read_barrier":  # The caller only needs to know that the entry was applied.
             return command_pb2.Reply(format=rules.FORMAT, barrier=command_pb2.BarrierReply())
         case _ if action in _IDEMPOTENT_COMMANDS:
+            context = write_rules.authorize(context, command, action)
             return _run_atomically(context, _IDEMPOTENT_COMMANDS[action], command)
         case _:
             return _run_deduplicated(context, command, action)
@@ -207,7 +215,8 @@ def _run_deduplicated(
         if reply.WhichOneof("outcome") != outcome:
             raise shard_clock.request_id_reused_error()
         return reply
-    reply = _run_atomically(context, handler, arguments)
+    # A retry is not authorized again, because its caller must learn that the command took effect.
+    reply = _run_atomically(write_rules.authorize(context, command, action), handler, arguments)
     if command.request_id:
         record = record_pb2.RequestRecord(
             format=rules.FORMAT, fingerprint=command.fingerprint, reply=reply.SerializeToString()
@@ -235,6 +244,7 @@ _ACCOUNT_COMMANDS: dict[str, tuple[str, _CommandHandler]] = {
     "undelete_messages": ("undeleted", undelete.undelete),
     "set_password": ("login", logins.set_password),
     "set_alias": ("login", logins.set_alias),
+    "set_rights": ("rights", grant_commands.set_rights),
     "write_documents": ("documents", documents.write),
 }
 # The request ids of these commands stay valid across incarnations of an account, because a late

@@ -71,7 +71,12 @@ UPLOAD_PART_MAX_BYTES = 1024 * 1024
 UPLOAD_PART_MIN_BYTES = 64 * 1024
 # This counts uploads that are incomplete or not yet referenced by a message.
 UPLOADS_PER_ACCOUNT_MAX = 100
+# The remaining uploads are reserved, so that a delegate cannot block deliveries to the owner.
+DELEGATE_UPLOADS_MAX = 75
 UPLOAD_WINDOW_MS = 24 * 3600 * 1000
+GRANTS_PER_ACCOUNT_MAX = 50_000
+# Creating or deleting a mailbox reads a row for each grantee of single mailboxes.
+MAILBOX_GRANTEES_MAX = 1_000
 LATEST_MS = 1 << 62  # The latest representable time. Sums with it fit in 64 bits.
 
 UINT32_MAX = 0xFFFF_FFFF

@@ -25,6 +25,7 @@ from mailraft.node.common.interfaces import (
     View,
 )
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.rights.delegate import Delegate
 
 M = TypeVar("M", bound=Message)
 _Value = bytes | Message | None  # None marks a deleted key.
@@ -241,3 +242,4 @@ class CommandContext(NamedTuple):
     body_count: int
     undelete_window_ms: int  # The default for accounts and mailboxes that set no undelete window.
     step_messages: int  # The maximum number of messages that one maintenance step processes.
+    delegate: Delegate | None = None  # The rights to which the command is limited.

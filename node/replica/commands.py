@@ -22,8 +22,9 @@ def count_messages(command: object) -> int:
         return 1
     if action == "deliver":
         return len(command.deliver.recipients)
-    if action == "append":
-        return len(command.append.items) + len(command.append.document_changes)
+    if action in ("append", "set_rights"):
+        append = command.append
+        return len(append.items) + len(append.document_changes) + len(command.set_rights.changes)
     if action in ("write_documents", "cold"):
         return max(1, len(command.write_documents.document_changes), _count_cold(command.cold))
     if action in _UNCOUNTED or command.split.prune:
@@ -44,10 +45,12 @@ def _count_cold(cold: cold_pb2.ColdCommand) -> int:
 
 
 def count_document_bytes(command: object) -> int:
-    """Return the size of the document changes in a command, which travel in it, not as bodies."""
+    """Return the size of the documents and rights that travel in a command, not as bodies."""
     if not isinstance(command, command_pb2.Command):
         return 0
     action = command.WhichOneof("action")
+    if action == "set_rights" or command.grantee_ids:
+        return command.ByteSize()
     if action not in ("append", "write_documents"):
         return 0
     return sum(change.ByteSize() for change in getattr(command, action).document_changes)
@@ -86,7 +89,7 @@ def is_retry(command: object, first: object) -> bool:
         return False
     if (command.request_id, command.fingerprint) != (first.request_id, first.fingerprint):
         return False
-    if command.incarnation != first.incarnation:
+    if (command.incarnation, command.grantee_ids) != (first.incarnation, first.grantee_ids):
         return False
     one, other = getattr(command, action), getattr(first, action)
     return all(getattr(one, name, None) == getattr(other, name, None) for name in _CONDITIONS)

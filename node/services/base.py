@@ -33,9 +33,10 @@ from google.protobuf.message import Message
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.cold.reader import ColdReader
-from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId
+from mailraft.node.common.interfaces import ClusterView, GroupId, ReplicaId, View
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.rights.delegate import Delegate
 from mailraft.node.peers.agreement import Digests
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert
@@ -163,6 +164,8 @@ class HandlerCall:
     )
     step: CallTimeSlice = field(default_factory=CallTimeSlice)
     metadata: Iterable[tuple[str, str | bytes]] | None = None  # This is the gRPC metadata.
+    # For a delegate, this checks the request against the rights in a view, and returns them.
+    authorize_read: Callable[[View], Delegate] | None = None
 
 
 class ResponseBudget:
@@ -300,7 +303,7 @@ def _wrap_upload(handler: Handler, node: NodeBackend, method: MethodDescriptor) 
                     fields={"header": "must be the first message of the upload"}
                 )
             metadata.check_account(context.invocation_metadata(), first.header.account_id)
-            access.check_account(first.header.account_id)
+            access.check_stream_request(first.header)
             response: Message = await handler(first.header, requests, HandlerCall(node, math.inf))
         except Exception as error:  # noqa: BLE001 - to_error logs unexpected exceptions
             await drain(requests)

@@ -20,6 +20,7 @@ from mailraft.node.consensus import quorum_reads
 from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.rights.delegate import Delegate
 from mailraft.node.replica.shard import ReadPoint, Replica
 from mailraft.node.services import convert, default_reads, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
@@ -45,6 +46,7 @@ class AccountReadView(NamedTuple):
     state: str
     served: common_pb2.Served
     account: record_pb2.AccountRecord
+    delegate: Delegate | None = None  # The rights to which the read is limited.
 
 
 # ---- Read options --------------------------------------------------------------------------------
@@ -150,7 +152,9 @@ async def read_account(
             if expected is not None:
                 incarnations.check(replica.view, account_id, expected)
         state = convert.to_state_token(account)
-    return AccountReadView(replica, point.view, state, make_served(replica, point, call), account)
+    delegate = None if call.authorize_read is None else call.authorize_read(point.view)
+    served = make_served(replica, point, call)
+    return AccountReadView(replica, point.view, state, served, account, delegate)
 
 
 async def _await_incarnation(

@@ -33,6 +33,8 @@ from mailraft.node.services.reading.query_runner import QueryRunner
 from mailraft.node.services.reading.search import SearchHandler
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.node.services.reading.threads import ThreadHandler
+from mailraft.node.services.rights import handlers as rights
+from mailraft.node.services.rights.guard import guard_service
 from mailraft.node.services.session_relay import SessionRelay
 from mailraft.node.services.time_slicing import ReadScheduler
 from mailraft.node.services.watching import changes
@@ -98,13 +100,14 @@ def create_services(
             logins.PasswordCheckHandler(),
             NameLookupHandler(accounts),
         ),
+        bind_service("RightsService", rights),
         bind_service("SessionService", SessionRelay(node, stopping)),
     ]
-    services = [*map(stale_routes.guard_reads, services)]
+    services = [guard_service(stale_routes.guard_reads(each)) for each in services]
     return [
         *services,
         bind_service("BatchService", BatchHandler(services)),
-        bind_service("ClusterService", ClusterHandler(node, maps, version)),
+        guard_service(bind_service("ClusterService", ClusterHandler(node, maps, version))),
     ]
 
 
@@ -143,7 +146,7 @@ async def register(
         *create_services(
             node, maps, version, stopping, pages=pages, index=index, query_cache=query_cache
         ),
-        *extra,
+        *map(guard_service, extra),
     ]
     handlers = [create_grpc_handler(each, node) for each in services]
     if wrap is not None:

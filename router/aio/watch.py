@@ -18,7 +18,7 @@ from mailraft.router.core.methods import METHODS
 from mailraft.router.core.subscriptions import ACCOUNTS_PER_STREAM_MAX, HEARTBEAT_S, STREAM_SILENT_S
 from mailraft.router.core.watch import CallerWatch, WatchStream, WatchStreamPool, make_heartbeat
 from mailraft.v1 import change_pb2
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, limits, principals
 from mailraft.wire.server import access
 
 # If a node does not read its stream, a caller's next request is delayed by at most this time.
@@ -28,10 +28,13 @@ _WATCH = METHODS["/mailraft.v1.MessageService/Watch"]
 
 
 class Watches:
-    """All watches of one client or router, which share their streams to the nodes."""
+    """All watches of one client or router, which share their streams to the nodes.
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        self._dispatcher = dispatcher
+    A router sets `checks_principals`, because its callers may not have checked the feature level.
+    """
+
+    def __init__(self, dispatcher: Dispatcher, *, checks_principals: bool = False) -> None:
+        self._dispatcher, self._checks_principals = dispatcher, checks_principals
         self._streams = WatchStreamPool(lambda address: _AsyncStream(dispatcher.nodes, address))
 
     async def watch(
@@ -85,7 +88,10 @@ class Watches:
                 await drained.wait()
                 continue
             try:
-                access.check_account(account_id)
+                access.check_stream_request(request)
+                if self._checks_principals:
+                    level = self._dispatcher.table.topology.feature_level
+                    principals.check_feature_level(request, level)
                 if request.WhichOneof("action") == "unsubscribe":
                     watch.unsubscribe(account_id)
                 else:

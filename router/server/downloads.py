@@ -46,7 +46,8 @@ def _pin_blob(request: blob_pb2.DownloadBlobRequest, header: blob_pb2.DownloadHe
     """Make a request name the exact bytes of a header, at a replica that is no further behind."""
     available_bytes = max(0, header.size_bytes - request.offset_bytes)
     request.length_bytes = min(request.length_bytes or available_bytes, available_bytes)
-    request.blob_id, request.defer_cold_read = header.blob_id, False
-    options = request.read_options
+    request.defer_cold_read, options = False, request.read_options
+    if not options.HasField("principal"):  # A principal's rights depend on the message.
+        request.blob_id = header.blob_id
     if options.consistency or options.min_state:  # A default read is current without the state.
         options.min_state = header.state

@@ -15,7 +15,7 @@ from mailraft.router.aio.watch import Watches
 from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_account_id
 from mailraft.router.server import buffered_uploads, downloads, large_messages
 from mailraft.v1 import blob_pb2, change_pb2, delivery_pb2
-from mailraft.wire import errors, metadata
+from mailraft.wire import errors, metadata, principals
 from mailraft.wire.deadlines import MARGIN_S, compute_time_budget
 from mailraft.wire.server import access
 from mailraft.wire.server.incoming import RequestStream, drain
@@ -72,6 +72,7 @@ def _make_unary_handler(dispatcher: Dispatcher, method: ApiMethod) -> Callable[.
     async def call(request: Message, context: Context) -> Message:
         try:
             check_account(context, request)
+            principals.check_feature_level(request, dispatcher.table.topology.feature_level)
             if large_messages.is_large(request):
                 return await _store_large(dispatcher, request, _compute_store_deadline_s(context))
             return await dispatcher.unary(method, request, compute_deadline_s(context, request))
@@ -93,6 +94,7 @@ def _make_stream_handler(
     async def call(request: Message, context: Context) -> AsyncIterator[Message]:
         try:
             check_account(context, request)
+            principals.check_feature_level(request, dispatcher.table.topology.feature_level)
             deadline_s = _compute_stream_deadline_s(context)
             responses: AsyncIterator[Message] = (
                 downloads.download(dispatcher, request, deadline_s)
@@ -118,7 +120,8 @@ def _make_upload_handler(dispatcher: Dispatcher) -> Callable[..., Any]:
                     fields={"header": "the first message of an upload must be the header"}
                 )
             check_account(context, header.header)
-            access.check_account(header.header.account_id)
+            access.check_stream_request(header.header)
+            principals.check_feature_level(header.header, dispatcher.table.topology.feature_level)
             if not (header.header.size_bytes and header.header.sha256):
                 blob = await buffered_uploads.receive_blob(header.header, requests)
                 end_s = _compute_store_deadline_s(context)
@@ -132,7 +135,7 @@ def _make_upload_handler(dispatcher: Dispatcher) -> Callable[..., Any]:
 
 
 def _make_watch_handler(dispatcher: Dispatcher, stopping: asyncio.Event) -> Callable[..., Any]:
-    watches = Watches(dispatcher)
+    watches = Watches(dispatcher, checks_principals=True)
 
     async def call(
         requests: AsyncIterator[change_pb2.WatchRequest], context: Context

@@ -149,6 +149,8 @@ def _make_header(
     upload_options = common_pb2.WriteOptions(
         ack=common_pb2.ACK_LEVEL_QUORUM, incarnation=options.incarnation
     )
+    if options.HasField("principal"):
+        upload_options.principal.CopyFrom(options.principal)
     return blob_pb2.UploadHeader(
         account_id=account_id,
         request_id=request_id,

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from mailraft.internal.v1 import pack_service_pb2
-from mailraft.v1 import batch_pb2, delivery_pb2, session_pb2
+from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2, session_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
-from mailraft.wire import errors, limits, method_policies
+from mailraft.wire import errors, limits, method_policies, principals
 from mailraft.wire.server import account_scope
 from mailraft.wire.server.account_scope import AccountScope
 
@@ -128,14 +128,23 @@ def set_caller(caller: Principal | None) -> None:
     _caller.set(caller)  # gRPC runs each call in its own task, so no reset is needed.
 
 
-def check_account(account_id: str) -> None:
-    """Raise AccountNotAllowedError unless the current caller may access an account.
+def get_caller() -> Principal | None:
+    """Return the authenticated caller for which the current task runs."""
+    return _caller.get()
 
-    Stream handlers call this for the account in each message that they receive.
-    """
+
+def check_account(account_id: str) -> None:
+    """Raise AccountNotAllowedError unless the current caller may access an account."""
     caller = _caller.get()
     if caller is not None:
         caller.accounts.check(account_id)
+
+
+def check_stream_request(request: Any) -> None:
+    """Apply check_account() to the account and the principal in a message of a client's stream."""
+    check_account(request.account_id)
+    if (principal := principals.find_principal(request)) is not None:
+        check_account(principal.account_id)
 
 
 def build_forwarding_metadata() -> tuple[tuple[str, str], ...]:
@@ -324,8 +333,8 @@ class AuditEntry:
     """An entry for the audit log: a call, its caller, and whether the call was allowed.
 
     The audit log records every denied call, every administrative action or message read by an
-    operator, every change of a password or alias, every account deletion, and every account that a
-    gateway creates.
+    operator, every change of a password, an alias or rights, every account deletion, and every
+    account that a gateway creates.
     """
 
     method: str
@@ -335,3 +344,4 @@ class AuditEntry:
     denial_reason: str = ""  # This is the reason for a denial, or empty if the call was allowed.
     # This is the account or alias that the call names, or the one that a master user opens.
     account: str = ""
+    rights_request: rights_pb2.SetRightsRequest | None = None  # Only SetRights has this.

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from mailraft.v1 import batch_pb2, delivery_pb2, login_pb2
-from mailraft.wire import errors, limits, method_policies
+from mailraft.wire import errors, limits, method_policies, principals
 
 URI_PREFIX = "mailraft:accounts/"
 PATTERNS_MAX = 64
@@ -50,6 +50,15 @@ class AccountScope:
             raise errors.AccountNotAllowedError(
                 "the certificate does not allow access to this account"
             )
+
+    def check_request(self, request: Any) -> None:
+        """Raise AccountNotAllowedError unless the account and the principal are in this scope.
+
+        The caller vouches for its principal, so a principal must never widen the scope.
+        """
+        self.check(request.account_id)
+        if (principal := principals.find_principal(request)) is not None:
+            self.check(principal.account_id)
 
 
 ALL = AccountScope()
@@ -130,7 +139,7 @@ def _check(method: str, request: Any, accounts: AccountScope) -> None:
     account_id = getattr(request, "account_id", None)
     # The spellings of a name are the names of other accounts.
     if account_id is not None and not isinstance(request, login_pb2.LookUpNameRequest):
-        accounts.check(account_id)
+        accounts.check_request(request)
     elif method not in _ACCOUNT_INDEPENDENT_PATHS and not method.startswith("/grpc."):
         raise errors.AccountNotAllowedError(
             f"{method} covers all accounts, but the certificate is limited to some accounts"

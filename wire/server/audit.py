@@ -15,10 +15,14 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from mailraft.v1 import common_pb2, rights_pb2
+from mailraft.wire import limits, rights
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.call_stats import pseudonymize
 
 DENIALS_PER_S = 100
+_GRANTEE_KINDS = {common_pb2.GRANTEE_KIND_GROUP: "group", common_pb2.GRANTEE_KIND_ANYONE: "anyone"}
+_RIGHTS_MODES = {rights_pb2.RIGHTS_MODE_ADD: "add", rights_pb2.RIGHTS_MODE_REMOVE: "remove"}
 
 log = logging.getLogger(__name__)
 
@@ -52,26 +56,48 @@ class AuditLog:
         if entry.denial_reason and not self._take_token():
             self.omitted += 1
             return
-        line = {
+        line: dict[str, object] = {
             "time": dt.datetime.now(dt.UTC).isoformat(timespec="milliseconds"),
             "outcome": "refused" if entry.denial_reason else "allowed",
             "method": entry.method.lstrip("/"),
             "caller": str(entry.caller or ""),
-            **({"account": entry.account} if entry.account else {}),
+            **({"account": self._format_name(entry.account)} if entry.account else {}),
             "peer": entry.peer,
             **({"reason": entry.denial_reason} if entry.denial_reason else {}),
             **({"left_out": self.omitted} if self.omitted else {}),
         }
         self.omitted = 0
+        if (request := entry.rights_request) is not None:
+            if principal := request.write_options.principal.account_id:
+                line["principal"] = self._format_name(principal)
+            line["request_id"] = request.request_id[:16].hex()
+            if not entry.denial_reason:
+                changes = request.changes[: limits.RIGHTS_CHANGES_MAX]
+                line["changes"] = [self._describe_change(each) for each in changes]
         if self._path is None:
-            if entry.account and self._account_key is not None:
-                line["account"] = pseudonymize(entry.account, self._account_key)
             log.warning("audit", extra=line)
             return
         try:
             self._append(json.dumps(line) + "\n")
         except OSError as error:
             log.error("cannot write to the audit log: %s", error.strerror)  # noqa: TRY400 - not a bug
+
+    def _describe_change(self, change: rights_pb2.RightsChange) -> dict[str, object]:
+        """Describe a change of rights within a bounded size, because it is not validated yet."""
+        grant = change.grant
+        return {
+            "mailbox": grant.mailbox_id[:32] or "*",
+            "kind": _GRANTEE_KINDS.get(grant.grantee.kind, "account"),
+            "grantee": self._format_name(grant.grantee.name),
+            "mode": _RIGHTS_MODES.get(change.mode, "replace"),
+            "rights": "".join(each for each in rights.LETTERS if each in grant.rights),
+            "send_as": grant.send_as,
+        }
+
+    def _format_name(self, name: str) -> str:
+        if name and self._path is None and self._account_key is not None:
+            return pseudonymize(name, self._account_key)
+        return name[: limits.ACCOUNT_ID_MAX_BYTES]
 
     def _append(self, line: str) -> None:
         assert self._path is not None

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import grpc
 from google.protobuf.message import DecodeError
 
-from mailraft.v1 import batch_pb2, delivery_pb2
+from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2
 from mailraft.wire import errors, metadata, tracing
 from mailraft.wire.server import access, large_requests, tunnel
 from mailraft.wire.server.access import AuditEntry, Principal, Role
@@ -49,6 +49,12 @@ else:
 _API = "/mailraft.v1."
 # These exceptions end a call that was aborted or that the caller cancelled.
 _CALL_ENDED = (grpc.aio.BaseError, asyncio.CancelledError, GeneratorExit)
+# A call that fails with one of these codes may have taken effect.
+_UNCERTAIN_CODES = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.INTERNAL,
+)
 
 Handler = Any  # This is grpc.RpcMethodHandler, which is generic only in its type stubs.
 CallObserver = Callable[[ServedCall], None]
@@ -202,6 +208,11 @@ class _InterceptedMethod:
     async def _fail_call(self, call: ServedCall, error: Exception, context: Any) -> NoReturn:
         api_error = to_error(error, self._name)
         call.code = api_error.code.name
+        # The change was recorded when it was admitted, which was before the rights were checked.
+        is_final = not api_error.retryable and api_error.code not in _UNCERTAIN_CODES
+        caller = access.get_caller()
+        if caller and is_final and isinstance(call.request, rights_pb2.SetRightsRequest):
+            self._record(call.request, caller, context, api_error.message)
         await errors.abort(context, api_error)
 
     async def _admit(self, context: Any) -> tuple[OpenCall, Any, MergeDenials | None]:
@@ -245,7 +256,7 @@ class _InterceptedMethod:
                 request, merge_denials = self._filter_request(request, caller, context)
                 audited = access.authorize_request(self._path, caller, request)
             for path, account in audited:
-                self._server.record(AuditEntry(path, caller, context.peer(), account=account))
+                self._server.record(_make_entry(path, caller, context, "", account, request))
         except errors.MailraftError as error:
             self._server.end(ServedCall(self._name, code=error.code.name))
             if isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError):
@@ -285,7 +296,7 @@ class _InterceptedMethod:
             forbidden = [each for each in accounts if caller and each not in caller.accounts]
             accounts = (forbidden or accounts)[:1]
         for account in accounts:
-            entry = AuditEntry(self._path, caller, context.peer(), denial_reason, account)
+            entry = _make_entry(self._path, caller, context, denial_reason, account, request)
             self._server.record(entry)
 
     def _open_request_stream(
@@ -325,6 +336,13 @@ class _InterceptedMethod:
             )
             self._record(request, caller, context, reason)
         return filtered.request, filtered.merge_denials
+
+
+def _make_entry(
+    path: str, caller: Principal | None, context: Any, reason: str, account: str, request: Any
+) -> AuditEntry:
+    rights_request = request if isinstance(request, rights_pb2.SetRightsRequest) else None
+    return AuditEntry(path, caller, context.peer(), reason, account, rights_request)
 
 
 def _charge_items(callers: CallerLimiter, usage: CallerUsage | None, request: Any) -> None:

@@ -13,6 +13,7 @@ from mailraft.node.mailstore.accounts.account_change import (
 )
 from mailraft.node.mailstore.errors import MailstoreError, limit_reached_error
 from mailraft.node.mailstore.maintenance import retention
+from mailraft.node.mailstore.rights import commands as grant_commands
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
 
@@ -158,4 +159,5 @@ def _add_mailbox(
     record.next_mailbox = number + 1
     record.mailbox_count += 1
     account.record_created(_MAILBOX, number)
+    grant_commands.inherit_grants(account, mailbox)
     return mailbox

@@ -23,6 +23,7 @@ from mailraft.node.mailstore.errors import (
 from mailraft.node.mailstore.maintenance import retention, task_queue
 from mailraft.node.mailstore.messages import expunge, memberships
 from mailraft.node.mailstore.queries import changes_rows
+from mailraft.node.mailstore.rights import commands as grant_commands
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
 
@@ -217,6 +218,7 @@ def delete(context: CommandContext, command: command_pb2.DeleteMailbox) -> comma
     account.record.mailbox_count -= 1
     account.record.doomed_mailboxes += 1
     account.record_destroyed(_MAILBOX, mailbox.mailbox)
+    grant_commands.delete_grants(account, mailbox.mailbox)
     limit = rules.MESSAGES_PER_COMMAND_MAX
     step = limit if mailbox.total_messages <= limit else context.step_messages
     if clear(account, mailbox.mailbox, step):

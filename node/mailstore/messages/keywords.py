@@ -13,6 +13,7 @@ from mailraft.node.mailstore.accounts.account_change import AccountChange, open_
 from mailraft.node.mailstore.errors import bad_field_error, check_reply_size
 from mailraft.node.mailstore.messages import memberships, selection
 from mailraft.node.mailstore.messages.selection import SelectedMessage
+from mailraft.node.mailstore.rights.delegate import restrict_keywords
 from mailraft.node.mailstore.transaction import CommandContext
 
 
@@ -76,6 +77,9 @@ def _modify_one(
 ) -> None:
     message, membership = selected.message, selected.membership
     after = edit.apply_to(message)
+    if (delegate := account.context.delegate) is not None:
+        after = restrict_keywords(delegate.get_message_rights(message), after, message.keywords)
+        rules.check_keyword_count(len(after))
     keywords_differ = after != list(message.keywords)
     deleted_differs = (
         membership is not None and edit.deleted is not None and membership.deleted != edit.deleted

@@ -13,6 +13,7 @@ from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, chec
 from mailraft.node.mailstore.messages import blobs, memberships, messages, selection
 from mailraft.node.mailstore.messages.keywords import is_modified_since
 from mailraft.node.mailstore.messages.selection import SelectedMessage
+from mailraft.node.mailstore.rights.delegate import restrict_keywords
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
 
@@ -81,6 +82,8 @@ def move(context: CommandContext, command: command_pb2.MoveMessages) -> command_
             source_membership = memberships.find(message, source)
             assert source_membership is not None
             memberships.leave(account, message, source_membership)
+            if not message.memberships:
+                _drop_forbidden_keywords(account, message, target)
             if membership is None:
                 membership = memberships.join(account, target, message)
             elif command.duplicate:
@@ -185,11 +188,21 @@ def _duplicate(
     duplicate = record_pb2.MessageRecord()
     duplicate.CopyFrom(message)
     del duplicate.memberships[:]
+    _drop_forbidden_keywords(account, duplicate, target)
     if record_original:
         duplicate.original_message = message.original_message or message.message
     body = blobs.resolve_stored_body(account.txn, account.prefix, message.body)
     messages.add(account, duplicate, body, [target], quota_factor=quota_factor)
     return duplicate
+
+
+def _drop_forbidden_keywords(
+    account: AccountChange, message: record_pb2.MessageRecord, target: record_pb2.MailboxRecord
+) -> None:
+    """Remove the keywords that a delegate may not set in `target` from a message in no mailbox."""
+    if (delegate := account.context.delegate) is not None:
+        mask = delegate.get_rights(target.mailbox)
+        message.keywords[:] = restrict_keywords(mask, message.keywords)
 
 
 def _add_mapping(

@@ -56,10 +56,10 @@ def select(account: AccountChange, requested: command_pb2.Selection) -> Selected
         raise limit_reached_error("messages", rules.MESSAGES_PER_COMMAND_MAX)
     if len(set(requested.messages)) != len(requested.messages):
         raise bad_field_error("messages: must not contain duplicates")
-    selection = SelectedMessages()
+    selection, delegate = SelectedMessages(), account.context.delegate
     for number in requested.messages:
         message = read(account, number)
-        if message is None:
+        if message is None or (delegate is not None and not delegate.can_read(message)):
             selection.not_found.append(number)
         else:
             selection.found.append(SelectedMessage(message))

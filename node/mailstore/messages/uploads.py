@@ -37,6 +37,7 @@ def begin(context: CommandContext, command: command_pb2.Command) -> command_pb2.
     _validate_begin(arguments, command.request_id)
     key = keys.upload(prefix, command.request_id)
     upload = context.txn.read(key, record_pb2.UploadRecord)
+    _check_uploader(context, upload)
     if upload is not None:
         if (upload.size_bytes, upload.sha256) != (arguments.size_bytes, arguments.sha256):
             raise request_id_reused_error()
@@ -49,7 +50,8 @@ def begin(context: CommandContext, command: command_pb2.Command) -> command_pb2.
             {"used_bytes": account.used_bytes, "max_bytes": account.quota_bytes},
         )
     rows = context.txn.scan(keys.upload(prefix), keys.prefix_end(keys.upload(prefix)))
-    if sum(1 for _ in islice(rows, rules.UPLOADS_PER_ACCOUNT_MAX)) == rules.UPLOADS_PER_ACCOUNT_MAX:
+    limit = rules.DELEGATE_UPLOADS_MAX if context.delegate else rules.UPLOADS_PER_ACCOUNT_MAX
+    if sum(1 for _ in islice(rows, limit)) == limit:
         raise MailstoreError(
             error_pb2.ERROR_REASON_OVERLOADED, "the account has too many open uploads; retry later"
         )
@@ -57,6 +59,7 @@ def begin(context: CommandContext, command: command_pb2.Command) -> command_pb2.
         format=rules.FORMAT,
         size_bytes=arguments.size_bytes,
         sha256=arguments.sha256,
+        uploader=context.delegate.grantee_id if context.delegate else b"",
         expires_ms=context.now_ms + rules.UPLOAD_WINDOW_MS,
     )
     context.txn.put(key, upload)
@@ -71,6 +74,7 @@ def add_part(context: CommandContext, command: command_pb2.Command) -> command_p
     account = _read_account(context.txn, prefix)
     body = blobs.resolve_new_body(context, arguments.body)
     upload = context.txn.edit(keys.upload(prefix, command.request_id), record_pb2.UploadRecord)
+    _check_uploader(context, upload)
     stored_bytes = 0 if upload is None else upload.received_bytes
     if upload is None or arguments.offset_bytes != stored_bytes:
         raise MailstoreError(
@@ -107,6 +111,7 @@ def drop(context: CommandContext, command: command_pb2.Command) -> command_pb2.R
     account = _read_account(context.txn, prefix)
     key = keys.upload(prefix, command.request_id)
     upload = context.txn.read(key, record_pb2.UploadRecord)
+    _check_uploader(context, upload)
     if upload is not None and not _is_complete(upload):
         remove(context.txn, key, upload, context.now_ms)
     return _make_reply(account, record_pb2.UploadRecord())
@@ -146,6 +151,12 @@ def remove(txn: Transaction, key: bytes, upload: record_pb2.UploadRecord, now_ms
     else:
         for part in upload.parts:
             blobs.release_part(txn, part.index, part.ordinal, now_ms)
+
+
+def _check_uploader(context: CommandContext, upload: record_pb2.UploadRecord | None) -> None:
+    """Raise REQUEST_ID_REUSED if a delegate names an upload that someone else began."""
+    if context.delegate and upload is not None and upload.uploader != context.delegate.grantee_id:
+        raise request_id_reused_error()
 
 
 def _is_complete(upload: record_pb2.UploadRecord) -> bool:

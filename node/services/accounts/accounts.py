@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.accounts.accounts import INBOX
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import logins, queries
+from mailraft.node.mailstore.rights import grants
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.accounts.logins import check_alias_targets
@@ -99,6 +101,8 @@ class AccountHandler:
         account, state = await self.describe(snapshot.replica, request.account_id, call)
         # Counting the usage may have let the replica apply more entries.
         snapshot.served.index = snapshot.replica.applied_index
+        if call.authorize_read is not None:
+            call.authorize_read(snapshot.replica.view)
         return pb.GetAccountResponse(state=state, served=snapshot.served, account=account)
 
     async def describe(
@@ -110,6 +114,7 @@ class AccountHandler:
         account.predecessor_deleted_time_ms = queries.deletion_time_ms(view, account_id)
         account.last_login_time_ms = logins.get_last_login_ms(view, account_id)
         documents.add_summary(account, view, record)
+        account.grants = grants.read_summary(view, account_key_prefix(account_id)).grants
         return account, convert.to_state_token(record)
 
     async def UpdateAccount(

@@ -6,10 +6,13 @@ import contextlib
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.rights.delegate import Delegate
 from mailraft.node.services import convert, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import mutations
 from mailraft.v1 import common_pb2
 from mailraft.v1 import mailbox_pb2 as pb
@@ -48,7 +51,7 @@ async def CreateMailbox(
     )
     if requested.HasField("retention"):
         action.retention.CopyFrom(convert.to_retention_rule(requested.retention))
-    _check_inbox(action, call)
+    _check_inbox(action, request.write_options, call)
     result = await mutations.commit_action(request, call, "create_mailbox", action)
     if result.is_pending:
         return pb.CreateMailboxResponse(served=result.served)
@@ -65,7 +68,7 @@ async def UpdateMailbox(
     mutations.validate_request(request)
     action = _build_update_action(request)
     if action.HasField("name") or action.HasField("parent"):
-        _check_inbox(action, call)
+        _check_inbox(action, request.write_options, call)
     result = await mutations.commit_action(
         request, call, "update_mailbox", action, if_object=request.mailbox.etag
     )
@@ -100,7 +103,9 @@ async def DeleteMailbox(
 
 
 def _check_inbox(
-    action: command_pb2.CreateMailbox | command_pb2.UpdateMailbox, call: HandlerCall
+    action: command_pb2.CreateMailbox | command_pb2.UpdateMailbox,
+    options: common_pb2.WriteOptions,
+    call: HandlerCall,
 ) -> None:
     """Raise MailboxExistsError if the action would create a second top-level INBOX.
 
@@ -111,6 +116,11 @@ def _check_inbox(
     # Other errors, including NOT_LEADER on a follower, are reported when the command is proposed.
     with contextlib.suppress(MailstoreError):
         if replica.leadership.leading and _is_second_inbox(action, replica.view):
+            # The error must not tell a delegate that a hidden mailbox exists.
+            if grantee_ids := grantees.list_writer_ids(options, action.account_id):
+                prefix = account_key_prefix(action.account_id)
+                delegate = Delegate.load(replica.view, prefix, grantee_ids)
+                delegate.require(getattr(action, "mailbox", action.parent))
             raise errors.MailboxExistsError(
                 "a mailbox named INBOX already exists (this name is case-insensitive)"
             )

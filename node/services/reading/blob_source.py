@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -17,10 +17,12 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.mailstore.accounts import incarnations
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.rights.delegate import Delegate
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import stale_routes
 from mailraft.node.services.base import ColdStorageHost, HandlerCall
@@ -192,6 +194,8 @@ async def resolve_blob(
     client_derived: message_pb2.Derived | None,
     budget: DecompressionBudget,
     call: HandlerCall,
+    *,
+    grantee_ids: Sequence[bytes] = (),
 ) -> ResolvedBlob:
     """Look up and parse the stored blob that a write references, if the account has access.
 
@@ -203,6 +207,9 @@ async def resolve_blob(
     with stale_routes.owning(replica, account_id, call):
         try:
             row = await _find_accessible_blob(replica, account_id, position, call)
+            if grantee_ids:  # Reading a hidden blob could fail in a way that reveals it.
+                view, prefix = replica.view, account_key_prefix(account_id)
+                Delegate.load(view, prefix, grantee_ids).require_blob(view, prefix, *position)
         except MailstoreError:
             sha256 = _find_first_attempt_sha256(replica.view, account_id, request_id, body_position)
             if sha256 is None:

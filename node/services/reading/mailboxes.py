@@ -10,15 +10,18 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix, to_account_state
 from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.rights import visible_mailboxes
+from mailraft.node.mailstore.rights.delegate import WHOLE_ACCOUNT
 from mailraft.node.query_index.steps import Steps
 from mailraft.node.query_index.threads import ThreadCounts
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.read_levels import AccountReadView
 from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
+from mailraft.node.services.rights import redaction
 from mailraft.v1 import mailbox_pb2 as pb
 from mailraft.v1 import message_service_pb2
-from mailraft.wire import errors, limits, tokens
+from mailraft.wire import errors, limits, rights, tokens
 
 # A caller that has not requested thread counts waits at most this long for them, and for at most
 # half of its remaining time.
@@ -52,11 +55,15 @@ class MailboxReadHandler:
 
         def count_and_respond(turn: QueryTurn) -> Steps[_Response]:
             counts = yield from turn.index.count_threads(turn.account)
-            return respond(request, turn.snapshot, counts)
+            return respond(
+                request, turn.snapshot, counts if _shows_threads(turn.snapshot) else None
+            )
 
         account_id, runner = request.account_id, self._runner
         validate.check_account_id(account_id)
         snapshot = await read_levels.read_account(account_id, request.read_options, call)
+        if not _shows_threads(snapshot):
+            return respond(request, snapshot, None)
         if request.thread_counts:
             return await runner.read_table(account_id, snapshot, count_and_respond, call)
         # Older clients cannot decline the counts, so their calls must not queue up behind builds.
@@ -107,6 +114,11 @@ def find_requested_mailbox(
     return record
 
 
+def _shows_threads(snapshot: AccountReadView) -> bool:
+    """Return whether the caller may see thread counts, which depend on all mailboxes."""
+    return snapshot.delegate is None or snapshot.delegate.reads_everything
+
+
 def _get_mailbox(
     request: pb.GetMailboxRequest, snapshot: AccountReadView, counts: ThreadCounts | None
 ) -> pb.GetMailboxResponse:
@@ -128,8 +140,12 @@ def _list_mailboxes(
     if request.page_token:
         after = int.from_bytes(tokens.decode_page_token(request.page_token, token_scope))
     page_size = validate.resolve_page_size(request.page_size)
-    if request.descendants_of:
-        superior = validate.parse_mailbox_id(request.descendants_of)
+    superior = validate.parse_mailbox_id(request.descendants_of) if request.descendants_of else 0
+    if snapshot.delegate is not None and not snapshot.delegate.has(WHOLE_ACCOUNT, rights.LOOKUP):
+        records, next_after = visible_mailboxes.list_granted(
+            snapshot.view, request.account_id, snapshot.delegate, superior, after, page_size
+        )
+    elif superior:
         records, next_after = queries.list_descendants(
             snapshot.view, request.account_id, superior, after, page_size
         )
@@ -164,4 +180,7 @@ def _to_mailbox(
     if counts is not None:
         mailbox.total_threads = counts.total[record.mailbox]
         mailbox.unread_threads = counts.unread[record.mailbox]
+    if snapshot.delegate is not None:
+        redaction.redact_mailbox(mailbox, snapshot.delegate)
+        redaction.add_parent_path(mailbox, snapshot.view, account_id)
     return mailbox

@@ -93,7 +93,7 @@ async def _get_messages(
     if ids:
         indexes = range(first, len(ids))
         matches = (
-            (index, _find_by_id(snapshot.view, request.account_id, ids[index])) for index in indexes
+            (index, _find_by_id(snapshot, request.account_id, ids[index])) for index in indexes
         )
     else:
         number = validate.parse_mailbox_id(request.messages.uid_set.mailbox_id)
@@ -378,12 +378,15 @@ class ListingHandler:
         )
 
 
-def _find_by_id(view: View, account_id: str, message_id: str) -> record_pb2.MessageRecord | None:
+def _find_by_id(
+    snapshot: read_levels.AccountReadView, account_id: str, message_id: str
+) -> record_pb2.MessageRecord | None:
+    view, delegate = snapshot.view, snapshot.delegate
     try:
         matches, _ = queries.get_messages(view, account_id, [tokens.parse_message_id(message_id)])
     except ValueError:
         return None
-    return matches[0] if matches else None
+    return matches[0] if matches and (delegate is None or delegate.can_read(matches[0])) else None
 
 
 def _list_filtered(

@@ -127,7 +127,7 @@ class QueryRunner:
                     while True:
                         async with self.cache.lock(index):
                             with closing(PinnableView(snapshot.replica.view)) as view:
-                                turn = self._begin_turn(account_id, snapshot, view, index)
+                                turn = self._begin_turn(account_id, snapshot, view, index, call)
                                 with closing(update_and_read(turn)) as work:
                                     result = await self._scheduler.run(work, view, call)
                         if result is not None:
@@ -142,7 +142,12 @@ class QueryRunner:
             ) from None
 
     def _begin_turn(
-        self, account_id: str, first: AccountReadView, view: PinnableView, index: AccountIndex
+        self,
+        account_id: str,
+        first: AccountReadView,
+        view: PinnableView,
+        index: AccountIndex,
+        call: HandlerCall,
     ) -> QueryTurn:
         replica = first.replica
         if replica.stopped:
@@ -156,6 +161,8 @@ class QueryRunner:
         served, state = copy(first.served), convert.to_state_token(account.record)
         served.index = replica.applied_index
         snapshot = first._replace(view=view, state=state, served=served, account=account.record)
+        if call.authorize_read is not None:  # Rights may have been revoked since the last turn.
+            snapshot = snapshot._replace(delegate=call.authorize_read(view))
         should_pause = self._scheduler.is_slice_expired
         return QueryTurn(account_id, snapshot, view, account, index, should_pause)
 

@@ -12,7 +12,7 @@ from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import change_pb2 as pb
 from mailraft.v1 import common_pb2
-from mailraft.wire import tokens
+from mailraft.wire import rights, tokens
 
 ApiObjectType: TypeAlias = common_pb2.ObjectType.ValueType
 
@@ -95,6 +95,8 @@ async def ListMailboxChanges(
         highest_modseq=page.mailbox.highest_modseq,
         uid_next=page.mailbox.uid_next,
     )
+    if snapshot.delegate is not None:
+        response.my_rights = rights.format_letters(snapshot.delegate.get_rights(number))
     for each in page.changed:
         response.changed.add(
             uid=each.uid,

@@ -23,6 +23,8 @@ from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall, NodeBackend, to_error
+from mailraft.node.services.rights import grantees
+from mailraft.node.services.rights.watches import WatchFilter
 from mailraft.node.services.watching.changes import (
     TYPES_BY_KIND,
     make_state_token,
@@ -32,7 +34,7 @@ from mailraft.node.services.watching.changes import (
 )
 from mailraft.v1 import change_pb2 as pb
 from mailraft.v1 import common_pb2
-from mailraft.wire import errors, tokens
+from mailraft.wire import errors, feature_levels, tokens
 from mailraft.wire.server import access
 
 ACCOUNTS_PER_STREAM_MAX = 10_000
@@ -54,6 +56,7 @@ class _AccountSubscription:
     position: changes.ChangePosition  # Changes up to this position have been sent.
     kinds: frozenset[changes.ObjectKind]
     view: object  # The replica's view at the last read. Installing a snapshot replaces the view.
+    filter: WatchFilter | None = None  # Only a delegate has one.
 
 
 class WatchHandler:
@@ -219,6 +222,7 @@ class _AccountWatchStream:
         try:
             match request.WhichOneof("action"):
                 case "subscribe":
+                    access.check_stream_request(request)
                     await self._subscribe(request.account_id, request.subscribe)
                 case "unsubscribe":
                     self._end(request.account_id, None)
@@ -231,7 +235,7 @@ class _AccountWatchStream:
 
     async def _subscribe(self, account_id: str, subscribe: pb.WatchSubscribe) -> None:
         validate.check_account_id(account_id)
-        access.check_account(account_id)
+        options, grantee_ids = self._parse_principal(account_id, subscribe)
         kinds = parse_kinds(subscribe.types, "types")
         since = (
             validate.parse_state(subscribe.since_state, "since_state")
@@ -240,8 +244,9 @@ class _AccountWatchStream:
         )
         call = HandlerCall(self._node, self._node.now_s() + SUBSCRIBE_DEADLINE_S)
         with stale_routes.owning(self._node.replica_for_account(account_id), account_id, call):
-            snapshot = await self._read_account(account_id, since, call)
+            snapshot = await self._read_account(account_id, since, options, call)
         # Nothing below awaits, so no change can be missed before the subscription is registered.
+        visible = WatchFilter(snapshot.view, account_id, grantee_ids) if grantee_ids else None
         is_subscribed = account_id in self._subscriptions
         if not is_subscribed and len(self._subscriptions) >= ACCOUNTS_PER_STREAM_MAX:
             metadata = {"limit": "watched_accounts_per_stream", "max": str(ACCOUNTS_PER_STREAM_MAX)}
@@ -256,7 +261,7 @@ class _AccountWatchStream:
         self._drop(account_id)
         key = keys.account_record(account_key_prefix(account_id))
         subscription = _AccountSubscription(
-            snapshot.replica, key, since, position, kinds, snapshot.replica.view
+            snapshot.replica, key, since, position, kinds, snapshot.replica.view, visible
         )
         self._subscriptions[account_id] = subscription
         self._hub.add(self, account_id, subscription)
@@ -264,10 +269,29 @@ class _AccountWatchStream:
         self._enqueue(pb.WatchResponse(account_id=account_id, change=change))
         self.mark_changed(account_id)
 
-    async def _read_account(
-        self, account_id: str, since: tokens.StateToken | None, call: HandlerCall
-    ) -> read_levels.AccountReadView:
+    def _parse_principal(
+        self, account_id: str, subscribe: pb.WatchSubscribe
+    ) -> tuple[common_pb2.ReadOptions, list[bytes]]:
+        """Return the options of a subscription's first read, and its grantees for a delegate."""
         options = common_pb2.ReadOptions(consistency=common_pb2.CONSISTENCY_SESSION)
+        if not subscribe.HasField("principal"):
+            return options, []
+        feature_levels.require(feature_levels.SHARING, self._node.cluster.feature_level)
+        grantee_ids = grantees.list_grantee_ids(subscribe.principal, account_id)
+        if subscribe.principal.account_id == account_id:
+            options.incarnation = subscribe.principal.incarnation
+            return options, []
+        # A lagging replica would end the subscription for good if it lacked a new grant.
+        options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
+        return options, grantee_ids
+
+    async def _read_account(
+        self,
+        account_id: str,
+        since: tokens.StateToken | None,
+        options: common_pb2.ReadOptions,
+        call: HandlerCall,
+    ) -> read_levels.AccountReadView:
         if since is not None:
             return await read_levels.read_account(account_id, with_min_state(options, since), call)
         try:
@@ -349,6 +373,8 @@ class _AccountWatchStream:
         if current.modseq <= subscription.position.modseq:
             return None
         changed = changes.summarize_changes(view, account_id, subscription.position)
+        if subscription.filter is not None:
+            changed = subscription.filter.apply(view, changed, subscription.position.modseq)
         subscription.position = changes.ChangePosition(changed.modseq)
         kinds = subscription.kinds if changed.kinds is None else subscription.kinds & changed.kinds
         if not kinds:

@@ -6,6 +6,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
+from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import documents, internal_time, mutations
 from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import delivery_pb2 as pb
@@ -33,6 +34,7 @@ async def AppendMessages(
         DecompressionBudget(),
         bodies.max_dictionary_for_level(call.node.cluster.feature_level),
     )
+    grantee_ids = grantees.list_writer_ids(request.write_options, request.account_id)
     compressed_bodies: list[bytes] = []
     fingerprint_parts: list[bytes] = []
     for number, requested in enumerate(request.messages):
@@ -58,6 +60,7 @@ async def AppendMessages(
                     derived,
                     budget,
                     call,
+                    grantee_ids=grantee_ids,
                 )
                 item.blob.CopyFrom(blob.position)
                 item.derived = blob.derived

@@ -19,6 +19,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, stale_routes, validate, write_levels
 from mailraft.node.services.accounts import clearing
 from mailraft.node.services.base import HandlerCall, run_concurrently
+from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
 from mailraft.wire import errors
@@ -146,6 +147,10 @@ def prepare_write(
     The arguments are those of commit_action(). Raises BAD_FIELD, STALE_ROUTE or LEVEL_NOT_ALLOWED.
     """
     command, options = command_pb2.Command(), request.write_options
+    if grantee_ids := grantees.list_writer_ids(options, request.account_id):
+        command.grantee_ids.extend(grantee_ids)
+        # A stored reply belongs to one principal, whose groups may change between attempts.
+        fingerprint = compute_fingerprint("principal", grantee_ids[0], fingerprint)
     command.request_id, command.fingerprint = request.request_id, fingerprint
     command_action = getattr(command, name)
     command_action.CopyFrom(action)
@@ -367,6 +372,8 @@ def _needs_reply(replica: Replica, command: command_pb2.Command) -> bool:
     """Return whether the command must be served at QUORUM although ACCEPTED was requested."""
     return (
         _selects_by_uid(command)
+        or bool(command.grantee_ids)  # A denial must reach the caller.
+        or command.HasField("set_rights")  # A revocation must not be lost.
         or incarnations.needs_replacement_id(replica.view, command)
         or _may_follow_split(replica, command)
     )

@@ -20,6 +20,7 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, stale_routes, validate, write_levels
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
+from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import incarnations, mutations
 from mailraft.v1 import blob_pb2 as pb
 from mailraft.v1 import error_pb2
@@ -73,6 +74,7 @@ class _UploadStream:
     def __init__(self, replica: Replica, header: pb.UploadHeader, call: HandlerCall) -> None:
         self._node, self._replica, self._header = call.node, replica, header
         self._level = write_levels.resolve_write_level(header.write_options, call)
+        self._grantee_ids = grantees.list_writer_ids(header.write_options, header.account_id)
         self._hash = hashlib.sha256()
         self._sent_bytes = 0  # The number of bytes committed so far.
         self._chunks: list[bytes] = []  # Chunks that are not committed yet.
@@ -217,6 +219,7 @@ class _UploadStream:
     async def _commit(self, command: command_pb2.Command, *compressed: bytes) -> CommitResult:
         header, call = self._header, self._make_call()
         command.request_id = header.request_id
+        command.grantee_ids.extend(self._grantee_ids)
         incarnation = header.write_options.incarnation
         await incarnations.require(command, header.account_id, incarnation, self._replica, call)
         return await mutations.propose(self._replica, command, call, compressed)

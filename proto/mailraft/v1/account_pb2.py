@@ -28,7 +28,7 @@ from mailraft.v1 import document_pb2 as mailraft_dot_v1_dot_document__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/account.proto\x12\x0bmailraft.v1\x1a google/protobuf/field_mask.proto\x1a\x18mailraft/v1/common.proto\x1a\x1amailraft/v1/document.proto\x1a\x19mailraft/v1/options.proto\"\xfb\x04\n\x07\x41\x63\x63ount\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12!\n\x05quota\x18\x02 \x01(\x0b\x32\x12.mailraft.v1.Quota\x12!\n\x05usage\x18\x03 \x01(\x0b\x32\x12.mailraft.v1.Usage\x12\x38\n\nattributes\x18\x04 \x03(\x0b\x32$.mailraft.v1.Account.AttributesEntry\x12\x0c\n\x04\x65tag\x18\x05 \x01(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x06 \x01(\x03\x12\x16\n\x0ehighest_modseq\x18\x07 \x01(\x04\x12\x11\n\tmailboxes\x18\x08 \x01(\r\x12\x1a\n\x12undelete_window_ms\x18\t \x01(\x04\x12\x13\n\x0bincarnation\x18\n \x01(\t\x12#\n\x1bpredecessor_deleted_time_ms\x18\x0b \x01(\x03\x12\x11\n\tdocuments\x18\x0c \x01(\x04\x12\x16\n\x0e\x64ocuments_etag\x18\r \x01(\t\x12K\n\x14\x64ocument_collections\x18\x0e \x03(\x0b\x32-.mailraft.v1.Account.DocumentCollectionsEntry\x12\x10\n\x08\x64isabled\x18\x0f \x01(\x08\x12\x1a\n\x12last_login_time_ms\x18\x10 \x01(\x03\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a[\n\x18\x44ocumentCollectionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.mailraft.v1.DocumentCollection:\x02\x38\x01\"0\n\x05Quota\x12\x11\n\tmax_bytes\x18\x01 \x01(\x04\x12\x14\n\x0cmax_messages\x18\x02 \x01(\x04\"(\n\x05Usage\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\x10\n\x08messages\x18\x02 \x01(\x04\"\xb7\x01\n\x14\x43reateAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07\x61\x63\x63ount\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Account\x12\x1e\n\x16replaced_alias_targets\x18\x05 \x03(\t\"\x84\x01\n\x15\x43reateAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Account\x12\x10\n\x08inbox_id\x18\x04 \x01(\t\"W\n\x11GetAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"o\n\x12GetAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Account\"\x9c\x01\n\x13ListAccountsRequest\x12\x0e\n\x06shards\x18\x01 \x03(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x1e\n\x16return_partial_success\x18\x05 \x01(\x08\"\x91\x01\n\x14ListAccountsResponse\x12&\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x14.mailraft.v1.Account\x12#\n\x06served\x18\x02 \x03(\x0b\x32\x13.mailraft.v1.Served\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\x12\x13\n\x0bunreachable\x18\x04 \x03(\r\"\xee\x01\n\x14UpdateAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07\x61\x63\x63ount\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Account\x12/\n\x0bupdate_mask\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\x12\x16\n\tfreeze_ms\x18\x06 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_freeze_ms\"r\n\x15UpdateAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Account\"\xa3\x01\n\x14\x44\x65leteAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\r\n\x05\x66orce\x18\x04 \x01(\x08\x12\x0c\n\x04\x65tag\x18\x05 \x01(\t\x12\x14\n\x0c\x61lias_target\x18\x06 \x01(\t\"K\n\x15\x44\x65leteAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served2\x8b\x04\n\x0e\x41\x63\x63ountService\x12\x65\n\rCreateAccount\x12!.mailraft.v1.CreateAccountRequest\x1a\".mailraft.v1.CreateAccountResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12\\\n\nGetAccount\x12\x1e.mailraft.v1.GetAccountRequest\x1a\x1f.mailraft.v1.GetAccountResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x64\n\x0cListAccounts\x12 .mailraft.v1.ListAccountsRequest\x1a!.mailraft.v1.ListAccountsResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x06\x12\x04\x02\x03\x04\x05 \x01\x12\x64\n\rUpdateAccount\x12!.mailraft.v1.UpdateAccountRequest\x1a\".mailraft.v1.UpdateAccountResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x02\x12\x03\x02\x03\x05\x12h\n\rDeleteAccount\x12!.mailraft.v1.DeleteAccountRequest\x1a\".mailraft.v1.DeleteAccountResponse\"\x10\xaa\xaa\xd2\x1b\x0b\x08\x02\x12\x03\x02\x03\x05\x18\x02 \x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/account.proto\x12\x0bmailraft.v1\x1a google/protobuf/field_mask.proto\x1a\x18mailraft/v1/common.proto\x1a\x1amailraft/v1/document.proto\x1a\x19mailraft/v1/options.proto\"\x8b\x05\n\x07\x41\x63\x63ount\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12!\n\x05quota\x18\x02 \x01(\x0b\x32\x12.mailraft.v1.Quota\x12!\n\x05usage\x18\x03 \x01(\x0b\x32\x12.mailraft.v1.Usage\x12\x38\n\nattributes\x18\x04 \x03(\x0b\x32$.mailraft.v1.Account.AttributesEntry\x12\x0c\n\x04\x65tag\x18\x05 \x01(\t\x12\x17\n\x0f\x63reated_time_ms\x18\x06 \x01(\x03\x12\x16\n\x0ehighest_modseq\x18\x07 \x01(\x04\x12\x11\n\tmailboxes\x18\x08 \x01(\r\x12\x1a\n\x12undelete_window_ms\x18\t \x01(\x04\x12\x13\n\x0bincarnation\x18\n \x01(\t\x12#\n\x1bpredecessor_deleted_time_ms\x18\x0b \x01(\x03\x12\x11\n\tdocuments\x18\x0c \x01(\x04\x12\x16\n\x0e\x64ocuments_etag\x18\r \x01(\t\x12K\n\x14\x64ocument_collections\x18\x0e \x03(\x0b\x32-.mailraft.v1.Account.DocumentCollectionsEntry\x12\x10\n\x08\x64isabled\x18\x0f \x01(\x08\x12\x1a\n\x12last_login_time_ms\x18\x10 \x01(\x03\x12\x0e\n\x06grants\x18\x11 \x01(\r\x1a\x31\n\x0f\x41ttributesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a[\n\x18\x44ocumentCollectionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12.\n\x05value\x18\x02 \x01(\x0b\x32\x1f.mailraft.v1.DocumentCollection:\x02\x38\x01\"0\n\x05Quota\x12\x11\n\tmax_bytes\x18\x01 \x01(\x04\x12\x14\n\x0cmax_messages\x18\x02 \x01(\x04\"(\n\x05Usage\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\x10\n\x08messages\x18\x02 \x01(\x04\"\xb7\x01\n\x14\x43reateAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07\x61\x63\x63ount\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Account\x12\x1e\n\x16replaced_alias_targets\x18\x05 \x03(\t\"\x84\x01\n\x15\x43reateAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Account\x12\x10\n\x08inbox_id\x18\x04 \x01(\t\"W\n\x11GetAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"o\n\x12GetAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Account\"\x9c\x01\n\x13ListAccountsRequest\x12\x0e\n\x06shards\x18\x01 \x03(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tpage_size\x18\x03 \x01(\r\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x1e\n\x16return_partial_success\x18\x05 \x01(\x08\"\x91\x01\n\x14ListAccountsResponse\x12&\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x14.mailraft.v1.Account\x12#\n\x06served\x18\x02 \x03(\x0b\x32\x13.mailraft.v1.Served\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\x12\x13\n\x0bunreachable\x18\x04 \x03(\r\"\xee\x01\n\x14UpdateAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12%\n\x07\x61\x63\x63ount\x18\x04 \x01(\x0b\x32\x14.mailraft.v1.Account\x12/\n\x0bupdate_mask\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\x12\x16\n\tfreeze_ms\x18\x06 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_freeze_ms\"r\n\x15UpdateAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Account\"\xa3\x01\n\x14\x44\x65leteAccountRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\x0c\x12\x30\n\rwrite_options\x18\x03 \x01(\x0b\x32\x19.mailraft.v1.WriteOptions\x12\r\n\x05\x66orce\x18\x04 \x01(\x08\x12\x0c\n\x04\x65tag\x18\x05 \x01(\t\x12\x14\n\x0c\x61lias_target\x18\x06 \x01(\t\"K\n\x15\x44\x65leteAccountResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served2\x8b\x04\n\x0e\x41\x63\x63ountService\x12\x65\n\rCreateAccount\x12!.mailraft.v1.CreateAccountRequest\x1a\".mailraft.v1.CreateAccountResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x02\x12\x04\x02\x03\x04\x05\x12\\\n\nGetAccount\x12\x1e.mailraft.v1.GetAccountRequest\x1a\x1f.mailraft.v1.GetAccountResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x01\x12\x04\x02\x03\x04\x05\x12\x64\n\x0cListAccounts\x12 .mailraft.v1.ListAccountsRequest\x1a!.mailraft.v1.ListAccountsResponse\"\x0f\xaa\xaa\xd2\x1b\n\x08\x06\x12\x04\x02\x03\x04\x05 \x01\x12\x64\n\rUpdateAccount\x12!.mailraft.v1.UpdateAccountRequest\x1a\".mailraft.v1.UpdateAccountResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x02\x12\x03\x02\x03\x05\x12h\n\rDeleteAccount\x12!.mailraft.v1.DeleteAccountRequest\x1a\".mailraft.v1.DeleteAccountResponse\"\x10\xaa\xaa\xd2\x1b\x0b\x08\x02\x12\x03\x02\x03\x05\x18\x02 \x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -50,35 +50,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ACCOUNTSERVICE'].methods_by_name['DeleteAccount']._loaded_options = None
   _globals['_ACCOUNTSERVICE'].methods_by_name['DeleteAccount']._serialized_options = b'\252\252\322\033\013\010\002\022\003\002\003\005\030\002 \001'
   _globals['_ACCOUNT']._serialized_start=158
-  _globals['_ACCOUNT']._serialized_end=793
-  _globals['_ACCOUNT_ATTRIBUTESENTRY']._serialized_start=651
-  _globals['_ACCOUNT_ATTRIBUTESENTRY']._serialized_end=700
-  _globals['_ACCOUNT_DOCUMENTCOLLECTIONSENTRY']._serialized_start=702
-  _globals['_ACCOUNT_DOCUMENTCOLLECTIONSENTRY']._serialized_end=793
-  _globals['_QUOTA']._serialized_start=795
-  _globals['_QUOTA']._serialized_end=843
-  _globals['_USAGE']._serialized_start=845
-  _globals['_USAGE']._serialized_end=885
-  _globals['_CREATEACCOUNTREQUEST']._serialized_start=888
-  _globals['_CREATEACCOUNTREQUEST']._serialized_end=1071
-  _globals['_CREATEACCOUNTRESPONSE']._serialized_start=1074
-  _globals['_CREATEACCOUNTRESPONSE']._serialized_end=1206
-  _globals['_GETACCOUNTREQUEST']._serialized_start=1208
-  _globals['_GETACCOUNTREQUEST']._serialized_end=1295
-  _globals['_GETACCOUNTRESPONSE']._serialized_start=1297
-  _globals['_GETACCOUNTRESPONSE']._serialized_end=1408
-  _globals['_LISTACCOUNTSREQUEST']._serialized_start=1411
-  _globals['_LISTACCOUNTSREQUEST']._serialized_end=1567
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=1570
-  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=1715
-  _globals['_UPDATEACCOUNTREQUEST']._serialized_start=1718
-  _globals['_UPDATEACCOUNTREQUEST']._serialized_end=1956
-  _globals['_UPDATEACCOUNTRESPONSE']._serialized_start=1958
-  _globals['_UPDATEACCOUNTRESPONSE']._serialized_end=2072
-  _globals['_DELETEACCOUNTREQUEST']._serialized_start=2075
-  _globals['_DELETEACCOUNTREQUEST']._serialized_end=2238
-  _globals['_DELETEACCOUNTRESPONSE']._serialized_start=2240
-  _globals['_DELETEACCOUNTRESPONSE']._serialized_end=2315
-  _globals['_ACCOUNTSERVICE']._serialized_start=2318
-  _globals['_ACCOUNTSERVICE']._serialized_end=2841
+  _globals['_ACCOUNT']._serialized_end=809
+  _globals['_ACCOUNT_ATTRIBUTESENTRY']._serialized_start=667
+  _globals['_ACCOUNT_ATTRIBUTESENTRY']._serialized_end=716
+  _globals['_ACCOUNT_DOCUMENTCOLLECTIONSENTRY']._serialized_start=718
+  _globals['_ACCOUNT_DOCUMENTCOLLECTIONSENTRY']._serialized_end=809
+  _globals['_QUOTA']._serialized_start=811
+  _globals['_QUOTA']._serialized_end=859
+  _globals['_USAGE']._serialized_start=861
+  _globals['_USAGE']._serialized_end=901
+  _globals['_CREATEACCOUNTREQUEST']._serialized_start=904
+  _globals['_CREATEACCOUNTREQUEST']._serialized_end=1087
+  _globals['_CREATEACCOUNTRESPONSE']._serialized_start=1090
+  _globals['_CREATEACCOUNTRESPONSE']._serialized_end=1222
+  _globals['_GETACCOUNTREQUEST']._serialized_start=1224
+  _globals['_GETACCOUNTREQUEST']._serialized_end=1311
+  _globals['_GETACCOUNTRESPONSE']._serialized_start=1313
+  _globals['_GETACCOUNTRESPONSE']._serialized_end=1424
+  _globals['_LISTACCOUNTSREQUEST']._serialized_start=1427
+  _globals['_LISTACCOUNTSREQUEST']._serialized_end=1583
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_start=1586
+  _globals['_LISTACCOUNTSRESPONSE']._serialized_end=1731
+  _globals['_UPDATEACCOUNTREQUEST']._serialized_start=1734
+  _globals['_UPDATEACCOUNTREQUEST']._serialized_end=1972
+  _globals['_UPDATEACCOUNTRESPONSE']._serialized_start=1974
+  _globals['_UPDATEACCOUNTRESPONSE']._serialized_end=2088
+  _globals['_DELETEACCOUNTREQUEST']._serialized_start=2091
+  _globals['_DELETEACCOUNTREQUEST']._serialized_end=2254
+  _globals['_DELETEACCOUNTRESPONSE']._serialized_start=2256
+  _globals['_DELETEACCOUNTRESPONSE']._serialized_end=2331
+  _globals['_ACCOUNTSERVICE']._serialized_start=2334
+  _globals['_ACCOUNTSERVICE']._serialized_end=2857
 # @@protoc_insertion_point(module_scope)

@@ -186,13 +186,21 @@ class ListRightsRequest(_message.Message):
     MAILBOX_ID_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    GRANTEE_FIELD_NUMBER: _builtins.int
+    ACCOUNT_WIDE_ONLY_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     mailbox_id: _builtins.str
     """Lists only the grants for this mailbox and for the whole account. If empty, all are listed."""
     page_size: _builtins.int
     page_token: _builtins.str
+    account_wide_only: _builtins.bool
+    """Lists only the grants for the whole account."""
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def grantee(self) -> _common_pb2.Grantee:
+        """Lists only the grants to this kind and name, of any incarnation, without reading the others."""
+
     def __init__(
         self,
         *,
@@ -201,10 +209,12 @@ class ListRightsRequest(_message.Message):
         mailbox_id: _builtins.str = ...,
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
+        grantee: _common_pb2.Grantee | None = ...,
+        account_wide_only: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grantee", b"grantee", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "mailbox_id", b"mailbox_id", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "account_wide_only", b"account_wide_only", "grantee", b"grantee", "mailbox_id", b"mailbox_id", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -56,9 +56,8 @@ class RightsServiceServicer:
 
     def SetRights(self, request, context):
         """Changes rights atomically. A principal needs the right a. Watches report a change of the account
-        and of each mailbox. The role gateway cannot change rights in a whole account. Errors:
-        MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED, LIMIT_REACHED (1,000 grantees and 50,000
-        grants per account).
+        and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
+        LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -47,9 +47,8 @@ class RightsServiceStub:
     def __new__(cls, channel: _aio.Channel) -> RightsServiceAsyncStub: ...
     SetRights: _grpc.UnaryUnaryMultiCallable[_rights_pb2.SetRightsRequest, _rights_pb2.SetRightsResponse]
     """Changes rights atomically. A principal needs the right a. Watches report a change of the account
-    and of each mailbox. The role gateway cannot change rights in a whole account. Errors:
-    MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED, LIMIT_REACHED (1,000 grantees and 50,000
-    grants per account).
+    and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
+    LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
     """
     ListRights: _grpc.UnaryUnaryMultiCallable[_rights_pb2.ListRightsRequest, _rights_pb2.ListRightsResponse]
     """Lists grants, in no particular order. A principal needs the right a. Errors: MAILBOX_NOT_FOUND,
@@ -63,9 +62,8 @@ class RightsServiceAsyncStub(RightsServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetRights: _aio.UnaryUnaryMultiCallable[_rights_pb2.SetRightsRequest, _rights_pb2.SetRightsResponse]  # type: ignore[assignment]
     """Changes rights atomically. A principal needs the right a. Watches report a change of the account
-    and of each mailbox. The role gateway cannot change rights in a whole account. Errors:
-    MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED, LIMIT_REACHED (1,000 grantees and 50,000
-    grants per account).
+    and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
+    LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
     """
     ListRights: _aio.UnaryUnaryMultiCallable[_rights_pb2.ListRightsRequest, _rights_pb2.ListRightsResponse]  # type: ignore[assignment]
     """Lists grants, in no particular order. A principal needs the right a. Errors: MAILBOX_NOT_FOUND,
@@ -82,9 +80,8 @@ class RightsServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_rights_pb2.SetRightsResponse, _abc.Awaitable[_rights_pb2.SetRightsResponse]]:
         """Changes rights atomically. A principal needs the right a. Watches report a change of the account
-        and of each mailbox. The role gateway cannot change rights in a whole account. Errors:
-        MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED, LIMIT_REACHED (1,000 grantees and 50,000
-        grants per account).
+        and of each mailbox. Errors: MAILBOX_NOT_FOUND, RIGHTS_MISSING, FEATURE_NOT_ENABLED,
+        LIMIT_REACHED (per account, 50,000 grants, and 1,000 grantees of single mailboxes).
         """
 
     @_abc_1.abstractmethod

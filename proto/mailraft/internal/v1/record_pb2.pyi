@@ -1206,7 +1206,7 @@ Global___UploadRecord: _TypeAlias = UploadRecord  # noqa: Y015
 @_typing.final
 class GranteeRecord(_message.Message):
     """All rights of one grantee in an account. It is stored under the grantee ID, which is a hash of the
-    kind, the name and the incarnation.
+    kind and the name, followed by the incarnation.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1247,6 +1247,36 @@ class GranteeRecord(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GranteeRecord: _TypeAlias = GranteeRecord  # noqa: Y015
+
+@_typing.final
+class GrantSummaryRecord(_message.Message):
+    """The totals of an account's GranteeRecords. It exists only while the account has grants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
+    MAILBOX_GRANTEE_IDS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    grants: _builtins.int
+    @_builtins.property
+    def mailbox_grantee_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The sorted IDs of the grantees that have a grant for a single mailbox."""
+
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        grants: _builtins.int = ...,
+        mailbox_grantee_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "grants", b"grants", "mailbox_grantee_ids", b"mailbox_grantee_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GrantSummaryRecord: _TypeAlias = GrantSummaryRecord  # noqa: Y015
 
 @_typing.final
 class BlobAccessRecord(_message.Message):

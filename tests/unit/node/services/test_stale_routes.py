@@ -124,6 +124,7 @@ async def build_requests(mail):
     }
     by_method = {
         "AppendMessages": {"messages": [{"blob_id": blob_id}]},
+        "SetRights": {"changes": [{"grant": {"grantee": {"kind": "GRANTEE_KIND_ANYONE"}}}]},
         "ModifyKeywords": {"add": ["$seen"]},
         "MoveMessages": {"source_mailbox_id": inbox.id},
         "UpdateMemberships": {"add": [{"mailbox_id": inbox.id}]},

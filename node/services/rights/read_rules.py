@@ -1,0 +1,153 @@
+"""The rights that each read needs from a delegate. A read without a rule is denied.
+
+A rule runs in the view that the handler reads, before the handler looks at it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.errors import MailstoreError
+from mailraft.node.mailstore.queries import filters, queries
+from mailraft.node.mailstore.rights.delegate import (
+    WHOLE_ACCOUNT,
+    Delegate,
+    hidden_mailbox_error,
+    owner_only_error,
+)
+from mailraft.node.services import validate
+from mailraft.v1 import common_pb2, error_pb2, search_pb2
+from mailraft.wire import rights
+
+# Within one mailbox, these conditions depend on nothing but the message itself.
+_MESSAGE_CONDITIONS = frozenset(
+    {
+        *("has_keyword", "not_keyword", "deleted", "size_min_bytes", "size_below_bytes"),
+        *("received", "saved", "sent", "header", "text", "has_attachment", "modseq_min", "ids"),
+    }
+)
+
+
+class ReadScope(NamedTuple):
+    """A delegate, and the state of the account that it is about to read."""
+
+    delegate: Delegate
+    view: View
+    account_id: str
+
+    def require_id(self, mailbox_id: str, needed: int = rights.READ) -> None:
+        """Require rights in the mailbox with an ID, or in the whole account if the ID is empty."""
+        number = validate.parse_mailbox_id(mailbox_id) if mailbox_id else WHOLE_ACCOUNT
+        self.delegate.require(number, needed)
+
+    def require_named(self, holder: Any, needed: int = rights.READ) -> None:
+        """Require rights in the mailbox that the oneof `mailbox` of a message names."""
+        view, account_id = self.view, self.account_id
+        if holder.WhichOneof("mailbox") in (None, "mailbox_id"):
+            self.require_id(holder.mailbox_id, needed)
+            return
+        try:
+            if holder.HasField("mailbox_role"):
+                role = validate.check_role(holder.mailbox_role, "mailbox_role")
+                record = queries.get_mailbox_by_role(view, account_id, role)
+            else:
+                record = queries.get_mailbox_by_path(view, account_id, holder.mailbox_path.names)
+        except MailstoreError:
+            raise hidden_mailbox_error() from None
+        self.delegate.require(record.mailbox, needed)
+
+
+def _check_message(scope: ReadScope, request: Any) -> None:
+    number = validate.parse_message_id(request.message_id)
+    if not scope.delegate.can_read(queries.get_message(scope.view, scope.account_id, number)):
+        raise MailstoreError(error_pb2.ERROR_REASON_MESSAGE_NOT_FOUND, "no such message")
+
+
+def _check_blob(scope: ReadScope, request: Any) -> None:
+    if request.HasField("blob_id"):
+        position = validate.parse_blob_id(request.blob_id)
+        scope.delegate.require_blob(scope.view, account_key_prefix(scope.account_id), *position)
+    else:
+        _check_message(scope, request)
+
+
+def _check_selection(scope: ReadScope, request: Any) -> None:
+    # For a selection by ID, the handler reports the unreadable messages as not found.
+    if not request.messages.HasField("ids"):
+        scope.require_id(request.messages.uid_set.mailbox_id)
+
+
+def _check_listing(scope: ReadScope, request: Any) -> None:
+    scope.require_named(request)
+    _check_filter(scope, request.filter)
+
+
+def _check_search(scope: ReadScope, request: Any) -> None:
+    scope.require_id(request.mailbox_id)
+    _check_filter(scope, request.filter)
+    if request.collapse_threads:
+        _check_whole_account(scope, request)
+
+
+def _check_query(scope: ReadScope, request: Any) -> None:
+    _check_listing(scope, request.query)
+    if request.query.collapse_threads:
+        _check_whole_account(scope, request)
+
+
+def _check_filter(scope: ReadScope, root: search_pb2.MessageFilter) -> None:
+    if root.ByteSize() > filters.FILTER_MAX_BYTES:
+        raise validate.bad_field_error("filter", f"exceeds {filters.FILTER_MAX_BYTES} bytes")
+    pending = [root]
+    while pending:
+        condition = pending.pop()
+        match kind := condition.WhichOneof("condition"):
+            case "all_of" | "any_of" | "none_of":
+                pending += getattr(condition, kind).filters
+            case "in_mailbox_id":
+                scope.require_id(condition.in_mailbox_id)
+            case "uid_set":
+                scope.require_id(condition.uid_set.mailbox_id)
+            case _ if kind is not None and kind not in _MESSAGE_CONDITIONS:
+                _check_whole_account(scope, root)
+
+
+def _check_whole_account(scope: ReadScope, _request: Any) -> None:
+    scope.delegate.require(WHOLE_ACCOUNT, rights.READ)
+
+
+def _check_changes(scope: ReadScope, request: Any) -> None:
+    _check_whole_account(scope, request)
+    if common_pb2.OBJECT_TYPE_DOCUMENT in request.types:
+        raise owner_only_error("follow the changes of documents")
+
+
+RULES: Mapping[str, Callable[[ReadScope, Any], None]] = {
+    "GetAccount": lambda scope, _: scope.delegate.require(WHOLE_ACCOUNT, rights.ADMINISTER),
+    "GetMailbox": lambda scope, request: scope.require_named(request, 0),
+    "ListMailboxes": lambda *_: None,  # The handler lists only the mailboxes with the right l.
+    "GetMessage": _check_message,
+    "GetStructure": _check_message,
+    "GetDisplayMessage": _check_message,
+    "DownloadPart": _check_message,
+    "GetBlob": _check_blob,
+    "DownloadBlob": _check_blob,
+    "BatchGetMessages": _check_selection,
+    "ListMessages": _check_listing,
+    "ListUids": ReadScope.require_named,
+    "ListFlags": lambda scope, request: scope.require_id(request.uid_set.mailbox_id),
+    "ListDerived": lambda scope, request: scope.require_id(request.uid_set.mailbox_id),
+    "ListMailboxChanges": lambda scope, request: scope.require_id(request.mailbox_id),
+    "SearchMessages": _check_search,
+    "QueryMessages": _check_query,
+    "ListQueryChanges": _check_whole_account,
+    "BatchGetThreads": _check_whole_account,
+    "ListChanges": _check_changes,
+    "GetDocuments": lambda scope, request: scope.delegate.require_documents(request.names),
+    "ListDocuments": lambda scope, request: scope.delegate.require_documents([request.prefix]),
+    "ListRights": lambda scope, request: scope.require_id(request.mailbox_id, rights.ADMINISTER),
+    "GetMyRights": lambda scope, request: scope.require_id(request.mailbox_id, 0),
+}

@@ -1,0 +1,361 @@
+"""Tests what rights mean over time, and where they meet other features."""
+
+import asyncio
+import functools
+from contextlib import closing
+
+import grpc
+import pytest
+
+from mailraft.client import AsyncClient, Client, NewMessage, errors
+from mailraft.client.ids import request_ids
+from mailraft.cluster.ops.certs import authority
+from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.rights.grants import list_grants
+from mailraft.node.services.reading.query_runner import QueryRunner
+from mailraft.node.services.rights import guard, handlers
+from mailraft.node.services.watching import watch
+from mailraft.router.server import service
+from mailraft.v1 import batch_pb2, common_pb2, error_pb2, message_service_pb2_grpc, rights_pb2
+from mailraft.wire import feature_levels, limits, tokens
+from mailraft.wire.credentials import Credentials, Insecure, open_channel
+from mailraft.wire.rights import LETTERS
+from mailraft.wire.server.access import Role
+from served_node import serve_node
+from shared_account import (
+    PUBLIC,
+    SharedAccountSample,
+    build_request,
+    call_stub,
+    make_grant,
+    make_principal,
+)
+from splitting import MIDDLE, ManualSplit, choose_names
+from three_nodes import run_three_nodes
+from two_ports import serve_node_and_router
+
+pytestmark = pytest.mark.slow
+
+LATER = tokens.encode_incarnation(0, 2)
+SALES = common_pb2.Grantee(kind="GRANTEE_KIND_GROUP", name="sales")
+ANYONE = common_pb2.Grantee(kind="GRANTEE_KIND_ANYONE")
+
+
+@pytest.fixture(scope="module")
+def mail(tmp_path_factory):
+    """Run a node, and yield a client without a principal."""
+    with (
+        serve_node(tmp_path_factory.mktemp("rights")) as address,
+        Client(address, insecure=True) as client,
+    ):
+        yield client
+
+
+@pytest.fixture
+def owner(mail):
+    """Return a new account without grants."""
+    return SharedAccountSample(mail)
+
+
+def test_rights_are_the_union_of_all_matching_grantees(mail, owner):
+    """Accounts match by incarnation, groups by kind and name, and anyone by domain."""
+    shared = owner.shared.id
+    mail.set_rights(
+        owner.name,
+        [
+            make_grant(shared, "r"),
+            make_grant("", "k", send_as=True),
+            rights_pb2.Grant(mailbox_id=shared, grantee=SALES, rights="i"),
+            rights_pb2.Grant(mailbox_id=shared, grantee=ANYONE, rights="l"),
+        ],
+    )
+    for principal, expected in (
+        (make_principal(groups=[SALES]), ("lrik", True)),
+        (make_principal(incarnation=LATER), ("l", False)),
+        (make_principal("carol@EXAMPLE.org"), ("l", False)),
+        (make_principal("carol@example.net", groups=[SALES]), ("i", False)),
+    ):
+        mine = mail.for_principal(principal).get_my_rights(owner.name, shared)
+        assert (mine.rights, mine.send_as) == expected
+    for name in ("sales", "example.org", "x@example.org@example.net", "x@sub.example.org"):
+        mine = mail.for_principal(make_principal(name)).get_my_rights(owner.name)
+        assert (mine.has_grants, mine.state) == (False, "")
+    disguised = make_principal("eve", groups=[make_grant("", "").grantee])
+    for principal in (common_pb2.Principal(), make_principal(owner.name, ""), disguised):
+        with pytest.raises(errors.BadFieldError):
+            mail.for_principal(principal).list_mailboxes(owner.name)
+
+
+def test_a_change_concerns_one_mailbox_and_one_incarnation(mail, owner):
+    """A successor starts without rights, and a revocation needs no incarnation."""
+    shared, kept = owner.shared.id, make_grant(owner.target.id, "lr")
+    mail.set_rights(owner.name, [make_grant(shared, "lr"), kept])
+    for mode, grant, expected in (
+        ("ADD", make_grant(shared, "i"), [make_grant(shared, "lri")]),
+        ("REMOVE", make_grant(shared, "r", incarnation=""), [make_grant(shared, "li")]),
+        ("ADD", later := make_grant(shared, "s", incarnation=LATER), [later]),
+        ("REPLACE", make_grant(shared, "", incarnation=""), []),
+    ):
+        mail.set_rights(
+            owner.name, [rights_pb2.RightsChange(grant=grant, mode=f"RIGHTS_MODE_{mode}")]
+        )
+        assert mail.list_rights(owner.name, shared) == expected
+    assert mail.list_rights(owner.name) == [kept]
+    assert mail.get_account(owner.name).grants == 1
+    assert mail.session.state_of(owner.name) == mail.set_rights(owner.name, [kept])
+
+
+def test_grants_are_listed_in_pages_and_limited(mail, owner, monkeypatch):
+    """Pages neither repeat nor omit a grant, and a change above a limit has no effect."""
+    monkeypatch.setattr(handlers, "SCANNED_GRANTS_MAX", 2)
+    monkeypatch.setattr(rules, "MAILBOX_GRANTEES_MAX", 3)
+    monkeypatch.setattr(rules, "GRANTS_PER_ACCOUNT_MAX", 10)
+    mailboxes = "", owner.shared.id, owner.target.id
+    grants = [make_grant(each, "l", name) for each in mailboxes for name in "abc"]
+    mail.set_rights(owner.name, grants)
+    with pytest.raises(errors.LimitReachedError, match="grantees"):
+        owner.grant(owner.shared, "l")
+    with pytest.raises(errors.LimitReachedError, match="grants"):
+        mail.create_mailbox(owner.name, "child", parent_id=owner.shared.id)
+    for filters, expected in (
+        ({}, grants),
+        ({"mailbox": owner.shared.id}, grants[:6]),
+        ({"account_wide_only": True}, grants[:3]),
+        ({"grantee": grants[0].grantee}, grants[::3]),
+    ):
+        assert sorted(mail.list_rights(owner.name, **filters), key=str) == sorted(expected, key=str)
+
+
+def test_grants_follow_their_mailbox_and_end_with_it(mail, owner):
+    """A child inherits grants and keeps them when it moves. Nothing survives a deletion."""
+    bob = owner.grant(owner.shared, "lrk")
+    child = bob.create_mailbox(owner.name, "child", parent_id=owner.shared.id)
+    assert (child.my_rights, child.parent_path) == ("lrk", ["shared"])
+    assert bob.list_mailboxes(owner.name, descendants_of=owner.shared.id) == [child]
+    mail.update_mailbox(owner.name, child.id, parent_id=owner.hidden.id)
+    mail.update_mailbox(owner.name, owner.target.id, parent_id=child.id)
+    mail.delete_mailbox(owner.name, owner.shared.id, force=True)
+    mail.create_mailbox(owner.name, "shared")
+    [listed] = bob.list_mailboxes(owner.name)
+    assert (listed.id, listed.parent_path) == (child.id, ["secret"])
+    assert mail.list_rights(owner.name) == [make_grant(child.id, "lrk")]
+    owner.grant(None, LETTERS)
+    mail.delete_account(owner.name, force=True)
+    mail.create_account(owner.name)
+    assert bob.list_mailboxes(owner.name) == mail.list_rights(owner.name) == []
+
+
+def test_counts_quota_and_attributes_stay_hidden(mail, owner):
+    """Neither reads nor the responses and errors of writes describe unreadable mail."""
+    owner.grant(None, "k")
+    bob = owner.grant(owner.shared, "lix")
+    for mailbox in (
+        bob.get_mailbox(owner.name, owner.shared.id, thread_counts=True),
+        bob.update_mailbox(owner.name, owner.shared.id, name="renamed"),
+        *bob.list_mailboxes(owner.name),
+    ):
+        assert {each.name for each, _ in mailbox.ListFields()} == {
+            "id",
+            "name",
+            "role",
+            "etag",
+            "my_rights",
+        }
+    inbox = mail.update_mailbox(owner.name, "INBOX", attributes={"keywords": "Secret"})
+    assert not owner.grant(inbox, "lr").get_mailbox(owner.name, "INBOX").attributes
+    mail.update_account(owner.name, max_bytes=7)
+    with pytest.raises(errors.OverQuotaError) as caught:
+        bob.append(owner.name, [PUBLIC], owner.shared.id)
+    assert not caught.value.metadata
+    assert caught.value.detail in (None, error_pb2.OverQuota())
+
+
+def test_flags_without_their_right_are_not_changed(mail, owner):
+    """This holds for every way of setting a flag, and for every mailbox of a message."""
+    name, shared, both = owner.name, owner.shared, ["$flagged", "$seen"]
+    bob = owner.grant(owner.target, "ris")
+    [new] = bob.append(name, [NewMessage(PUBLIC, keywords=both, deleted=True)], owner.target.id)
+    assert mail.get_message(name, new.message_id).keywords == ["$seen"]
+    assert not new.memberships[0].deleted
+    mail.modify_keywords(name, owner.target.uids, replace=both)
+    [changed] = bob.modify_keywords(name, owner.target.uids, replace=["x"], deleted=True).changed
+    assert (changed.keywords, changed.deleted) == (["$flagged"], False)
+    owner.grant(shared, LETTERS).modify_keywords(name, shared.uids, replace=both)
+    [copied] = bob.copy_messages(name, shared.uids, owner.target.id, duplicate=True).copied
+    bob.move_messages(name, shared.uids, owner.target.id)
+    for each in (copied.new_message_id, shared.message):
+        assert mail.get_message(name, each).keywords == ["$seen"]
+    assert mail.get_mailbox(name, shared.id).keywords_in_use == []
+    mail.copy_messages(name, owner.hidden.uids, shared.id)
+    [changed] = bob.modify_keywords(name, [owner.hidden.message], replace=both).changed
+    assert changed.keywords == ["secret"]
+    with pytest.raises(errors.RightsMissingError):
+        bob.expunge_messages(name, [owner.hidden.message])
+
+
+def test_a_stored_reply_belongs_to_its_principal(mail, owner):
+    """A retry learns its outcome after a revocation, and nobody else receives that reply."""
+    bob, request_id = owner.grant(owner.shared, "i"), request_ids.next()
+    arguments = owner.name, [NewMessage(blob_id=bob.upload(owner.name, PUBLIC))], owner.shared.id
+    first = bob.append(*arguments, request_id=request_id)
+    owner.grant(owner.shared, "")
+    with_group = mail.for_principal(make_principal(groups=[SALES]))
+    assert with_group.append(*arguments, request_id=request_id) == first
+    with pytest.raises(errors.RequestIdReusedError):
+        mail.for_principal(make_principal("eve")).append(*arguments, request_id=request_id)
+    with pytest.raises(errors.MailboxNotFoundError):
+        bob.append(owner.name, [PUBLIC], owner.shared.id)
+
+
+def test_an_upload_belongs_to_its_principal(mail, owner, monkeypatch):
+    """A delegate can neither use the owner's uploads nor take all of her upload slots."""
+    bob, request_id = owner.grant(owner.shared, "ri"), request_ids.next()
+    blob_id = mail.upload(owner.name, PUBLIC, request_id=request_id)
+    with pytest.raises(errors.BlobNotFoundError):
+        bob.append(owner.name, [NewMessage(blob_id=blob_id)], owner.shared.id)
+    with pytest.raises(errors.RequestIdReusedError):
+        bob.upload(owner.name, PUBLIC, request_id=request_id)
+    monkeypatch.setattr(rules, "DELEGATE_UPLOADS_MAX", 1)
+    with pytest.raises(
+        (errors.OverloadedError, errors.DeadlineExceededError, errors.CommitUnknownError)
+    ):
+        bob.upload(owner.name, PUBLIC, deadline_s=0.2)
+    mail.upload(owner.name, PUBLIC)
+
+
+def test_a_watch_reports_only_visible_changes(mail, owner):
+    """Hidden and unreadable mail causes no event, and the last revocation ends the watch."""
+    owner.grant(owner.target, "l")
+    with closing(owner.grant(owner.shared, "lr").watch([owner.name])) as events:
+        assert next(events).change.subscribed
+        mail.update_account(owner.name, max_messages=99)
+        for mailbox in (owner.hidden, owner.target):
+            mail.append(owner.name, [PUBLIC], mailbox.id)
+        mail.append(owner.name, [NewMessage(PUBLIC, mailboxes=[owner.hidden.id, owner.shared.id])])
+        assert [each.mailbox_id for each in next(events).change.mailboxes] == [owner.shared.id]
+        owner.grant(owner.shared, "")
+        assert common_pb2.OBJECT_TYPE_ACCOUNT in next(events).change.types
+        owner.grant(owner.target, "")
+        assert next(events).end.reason == error_pb2.ERROR_REASON_RIGHTS_MISSING
+
+
+def test_a_query_that_waits_is_checked_again(owner, monkeypatch):
+    """A query reads a later state than that of its admission, in which the right may be gone."""
+    bob, read_table = owner.grant(owner.shared, "lr"), QueryRunner.read_table
+
+    async def revoke_and_read(*arguments):
+        await asyncio.to_thread(owner.grant, owner.shared, "")
+        return await read_table(*arguments)
+
+    monkeypatch.setattr(QueryRunner, "read_table", revoke_and_read)
+    with pytest.raises(errors.MailboxNotFoundError):
+        bob.query_messages(owner.name, owner.shared.id)
+
+
+def test_a_view_never_drops_its_principal(mail, owner):
+    """The client's streams and special calls are restricted like its ordinary calls."""
+    bob = owner.grant(owner.shared, LETTERS).for_incarnation(owner.name, owner.incarnation)
+    download = functools.partial(bob.download, owner.name, blob_id=owner.hidden.blob)
+    assert list(download(owner.shared.message)) == [PUBLIC]
+    with pytest.raises(errors.MessageNotFoundError):
+        list(download(owner.hidden.message))
+    for call in (
+        lambda: bob.deliver(PUBLIC, to=[owner.name]),
+        lambda: next(bob.watch_shard(1)),
+        lambda: list(bob.list_accounts()),
+        lambda: bob.get_alias(owner.name),
+        lambda: bob.wait_committed(owner.name, request_ids.next()),
+    ):
+        with pytest.raises(errors.RightsMissingError):
+            call()
+    mail.for_principal(make_principal()).close()
+    assert mail.get_account(owner.name)
+
+
+@pytest.mark.parametrize("server", ["node", "router"])
+async def test_principals_are_refused_below_the_feature_level(tmp_path, monkeypatch, server):
+    """Clients and routers refuse by themselves, because an older node would allow everything."""
+    if server == "router":
+        monkeypatch.setattr(guard._MethodGuard, "_has_principal", lambda *_: False)
+        unlimited = common_pb2.ReadOptions(), []
+        monkeypatch.setattr(watch._AccountWatchStream, "_parse_principal", lambda *_: unlimited)
+    requests = {
+        rpc: build_request(rpc, "alice", make_principal(), {})
+        for rpc in ("ListMailboxes", "DownloadBlob", "UploadBlob", "Watch")
+    }
+    if server == "router":
+        requests["Execute"] = batch_pb2.ExecuteRequest(
+            items=[{"list_mailboxes": requests["ListMailboxes"]}]
+        )
+    with serve_node(tmp_path, feature_levels.SHARING - 1) as address:
+        async with AsyncClient(address, insecure=True) as client:
+            await client.create_account("alice")
+            bob = client.for_principal(make_principal())
+            for call in (
+                bob.list_mailboxes("alice"),
+                bob.upload("alice", PUBLIC),
+                anext(bob.download("alice", "M1")),
+                anext(bob.watch(["alice"])),
+                client.set_rights("alice", [make_grant("", "l")]),
+            ):
+                with pytest.raises(errors.FeatureNotEnabledError):
+                    await call
+            router = await service.serve(await client.cluster_map(), Insecure(), "127.0.0.1:0")
+        try:
+            target = address if server == "node" else f"127.0.0.1:{router.port}"
+            with grpc.insecure_channel(target) as channel:
+                for rpc, request in requests.items():
+                    reason, _ = await asyncio.to_thread(call_stub, channel, rpc, request)
+                    assert reason == "FEATURE_NOT_ENABLED", rpc
+        finally:
+            await router.stop(drain_s=0, grace_s=0.1)
+
+
+async def test_certificates_audit_and_large_appends_at_a_router(tmp_path):
+    """A principal never widens a certificate, and both servers record each change of rights."""
+    async with serve_node_and_router(tmp_path) as ports:
+        authority.issue(ports.certs, "team", Role.SERVICE, accounts=["*@example.org"])
+        address, name = ports.addresses["router"], "alice@example.org"
+        async with AsyncClient(address, certs=ports.certs, name="team", direct=False) as client:
+            await client.create_account(name)
+            await client.set_rights(name, [make_grant("F1", "lri"), make_grant("", "lri", "eve")])
+            bob, eve = map(client.for_principal, (make_principal(), make_principal("eve")))
+            for call in (
+                eve.list_mailboxes(name),
+                eve.upload(name, PUBLIC),
+                bob.list_mailboxes("eve"),
+            ):
+                with pytest.raises(errors.AccountNotAllowedError):
+                    await call
+            with pytest.raises(errors.RightsMissingError):
+                await bob.set_rights(name, [make_grant("F1", "a")])
+            raw = PUBLIC + b"x" * limits.MESSAGE_MAX_BYTES
+            request = build_request(
+                "AppendMessages", name, make_principal(), {"messages": [{"content": {"raw": raw}}]}
+            )
+            async with open_channel(address, Credentials(ports.certs, "team")) as channel:
+                stub = message_service_pb2_grpc.MessageServiceStub(channel)
+                [appended] = (await stub.AppendMessages(request)).messages
+            assert await bob.fetch_body(name, appended.message_id) == raw
+    for port in ("router", "node"):
+        lines = [each for each in ports.read_audit_log(port) if "SetRights" in each["method"]]
+        assert (lines[0]["caller"], lines[0]["account"]) == ("service/team", name)
+        assert [
+            (each["mailbox"], each["grantee"], each["rights"]) for each in lines[0]["changes"]
+        ] == [("F1", "bob@example.org", "lri"), ("*", "eve", "lri")]
+    assert (lines[-1]["outcome"], lines[-1]["principal"]) == ("refused", "bob@example.org")
+
+
+async def test_grants_move_with_their_account_in_a_split(tmp_path):
+    """Every replica of the child has the grants, and the parent prunes them."""
+    [name], grant = choose_names(1, range(MIDDLE, 2 * MIDDLE)), make_grant("F1", "lr")
+    async with run_three_nodes(tmp_path) as nodes, nodes.client() as client:
+        await client.create_account(name)
+        await client.set_rights(name, [grant])
+        split = ManualSplit(nodes)
+        await split.run()
+        for group, expected in ((split.parent, []), (split.child, [grant])):
+            replicas = split.list_replicas(group)
+            assert [list_grants(each.view, name) for _, each in replicas] == [expected] * 3
+        [inbox] = await client.for_principal(make_principal()).list_mailboxes(name)
+        assert inbox.my_rights == "lr"
