@@ -83,6 +83,10 @@ KINDS: Final = (
     SIEVE_MEMORY := DataKind(("sieve/",), _COPY, _COPY, _SKIP, _COPY),
     UIDLS := DataKind((saved_uidls.PREFIX,), _TRANSLATE, _TRANSLATE, _SKIP, _TRANSLATE),
     LESSONS := DataKind(_LEARNING_PREFIXES, _TRANSLATE, _SKIP, _SKIP, _SKIP),
+    # A copied entry could expunge the original of a message that the target no longer has.
+    PENDING_MOVES := DataKind(
+        (f"{entries.PREFIX}{entries.MOVE_KIND}/",), _SKIP, _SKIP, _SKIP, _SKIP
+    ),
     QUEUED_MAIL := DataKind((entries.PREFIX,), _HAND_OVER, _ON_REQUEST, _ON_REQUEST, _SKIP),
     # Another account must not open for the tokens of this one.
     FORMER_NAMES := DataKind((former_names.PREFIX,), _COPY, _ADD, _SKIP, _SKIP),

@@ -11,6 +11,7 @@ from typing import Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
+from mailraft.accounts.queue.entries import MOVE_KIND
 from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.identity import create_resolver
@@ -24,6 +25,7 @@ from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import ImapOptions, ImapSettings
+from mailraft.gateway.imap.sharing.pending_moves import PendingMoveHandler
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.listeners.group import ListenerGroup
@@ -42,6 +44,7 @@ from mailraft.gateway.pop3.server import Pop3Server
 from mailraft.gateway.pop3.settings import Pop3Options
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
+from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
@@ -149,6 +152,7 @@ class Gateway:
         self._readiness = ReadinessProbe(mail)
         self._monitor_task: asyncio.Task[None] | None = None
         self._learning: SpamLearning | None = None
+        self._imap_server: ImapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
         self._imap, self._managesieve = (
             options.get_imap_options(),
@@ -170,6 +174,7 @@ class Gateway:
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
         self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name)
+        self._queue.register(MOVE_KIND, PendingMoveHandler(mail), QueuePolicy())
         outgoing = options.outgoing or OutgoingPolicy(options.name)
         self._outbox = Outbox(self._queue, self._spools, outgoing, options.smtp_relay)
         self._filter = MailFilter(mail, self._filtering, self._outbox, self._spools, self._metrics)
@@ -200,7 +205,7 @@ class Gateway:
                 self._client, self._queue, options.rspamd, self._metrics, self._filtering.log_name
             )
         lessons = self._learning.recorder if self._learning else None
-        imap = ImapServer(
+        imap = self._imap_server = ImapServer(
             self._client,
             logins,
             self._imap,
@@ -305,3 +310,5 @@ class Gateway:
         for backend in self._options.logins.external_backends:
             await backend.close()
         await self._session_control.close()
+        if self._imap_server is not None:
+            await self._imap_server.close()

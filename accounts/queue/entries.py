@@ -20,6 +20,7 @@ from mailraft.v1 import document_pb2
 from mailraft.wire import limits
 
 PREFIX: Final = "queue/"
+MOVE_KIND: Final = "move"  # Such an entry completes an IMAP MOVE between two accounts.
 CHUNK_BYTES: Final = limits.DOCUMENT_MAX_BYTES
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, Protocol
 
@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 ACCOUNT_DELETED: Final = "The account was deleted"
 RETRY_S: Final = 5.0
+ACCOUNTS_MAX: Final = 10_000  # One watch stream covers at most this many accounts.
 _WATCHED_TYPES: Final = (ObjectType.MAILBOX, ObjectType.ACCOUNT)
 
 
@@ -42,8 +43,8 @@ class AccountWatchRegistry:
     Accounts are added to the stream and removed from it while it runs.
     """
 
-    def __init__(self, mail: AsyncClient) -> None:
-        self._mail = mail
+    def __init__(self, mail: AsyncClient, types: Sequence[ObjectType] = _WATCHED_TYPES) -> None:
+        self._mail, self._types = mail, types
         self._watchers: dict[
             str, dict[str, set[AccountWatcher]]
         ] = {}  # By account and incarnation.
@@ -51,6 +52,11 @@ class AccountWatchRegistry:
         self._task: asyncio.Task[None] | None = None
         self._verifying: dict[tuple[str, str], asyncio.Task[None]] = {}
         self._listeners: list[Callable[[change_pb2.WatchResponse], None]] = []
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the stream has no room for another account."""
+        return len(self._watchers) >= ACCOUNTS_MAX
 
     def add_listener(self, listener: Callable[[change_pb2.WatchResponse], None]) -> None:
         """Call a function with every event of the stream, including those of the type ACCOUNT."""
@@ -86,7 +92,7 @@ class AccountWatchRegistry:
     async def _run_watch(self) -> None:
         while True:
             try:
-                async for event in self._mail.watch(self._accounts, types=_WATCHED_TYPES):
+                async for event in self._mail.watch(self._accounts, types=self._types):
                     self._dispatch(event)
             except MailraftError as error:
                 log.warning("watching accounts for changes failed and will be retried: %s", error)

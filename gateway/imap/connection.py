@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakValueDictionary
 
-from mailraft.client import AsyncClient, MailraftError, errors
+from mailraft.accounts.shares.received import ShareFinder
+from mailraft.client import AsyncClient, Consistency, MailraftError, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.watching import ACCOUNT_DELETED, RETRY_S, AccountWatchRegistry
@@ -20,9 +21,13 @@ from mailraft.gateway.imap.grammar import parser
 from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.grammar.reader import CommandReader, CommandTooLargeError
 from mailraft.gateway.imap.grammar.scanner import Piece
+from mailraft.gateway.imap.mailbox.context import AccountContext
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
-from mailraft.gateway.imap.untagged import MailboxSession
+from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
+from mailraft.gateway.imap.sharing.namespaces import UserNamespaces
+from mailraft.gateway.imap.sharing.watches import WatchedAccounts, WatchPool
+from mailraft.gateway.imap.untagged import MailboxSession, Notifier
 from mailraft.gateway.listeners.peer import RemoteClient, get_peer
 from mailraft.gateway.mailboxes.imap_errors import (
     BadError,
@@ -54,6 +59,14 @@ _BEFORE_LOGIN = (
     c.AuthenticateCommand,
     c.LoginCommand,
 )
+# These commands work even if the selected mailbox is unavailable or no longer shared. All others
+# begin with a check of the rights, because they may be answered from the gateway's cache.
+_WITHOUT_SELECTED = (
+    *(c.CapabilityCommand, c.IdCommand, c.LogoutCommand, c.NamespaceCommand, c.GetQuotaCommand),
+    *(c.SelectCommand, c.CloseCommand, c.ListMailboxesCommand, c.StatusCommand, c.AppendCommand),
+    *(c.CreateCommand, c.DeleteCommand, c.RenameCommand, c.SubscribeCommand, c.MyRightsCommand),
+    *(c.SetAclCommand, c.DeleteAclCommand, c.GetAclCommand, c.ListRightsCommand),
+)
 # NAT routers drop connections that carry no traffic.
 _KEEPALIVE_S = 120.0
 
@@ -72,6 +85,9 @@ class ImapServerState:
     handlers: dict[type, Handler]
     spools: SpoolBudget
     lessons: LessonRecorder | None  # This is None if spam learning is disabled.
+    shares: ShareFinder
+    owner_watches: WatchPool  # These watch the mailboxes and the rights of other owners.
+    share_watches: WatchPool  # These watch the documents that record a user's shares and groups.
     # This holds the keywords in use in each selected mailbox, by account incarnation and mailbox.
     keywords: WeakValueDictionary[tuple[str, MailboxKey], set[str]] = field(
         default_factory=WeakValueDictionary
@@ -82,15 +98,16 @@ class ImapServerState:
 class ImapConnection(MailboxSession):
     """Reads and runs the commands of one IMAP client.
 
-    `account` is empty until the client has logged in.
+    `account` is empty until the client has logged in, and `personal` and `namespaces` are not set.
     """
+
+    personal: AccountContext
+    namespaces: UserNamespaces
 
     def __init__(
         self, shared: ImapServerState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        super().__init__(
-            shared.mail, ResponseWriter(writer, shared.settings.write_timeout_s), shared.recent
-        )
+        super().__init__(ResponseWriter(writer, shared.settings.write_timeout_s))
         self.shared, self.settings = shared, shared.settings
         self.stream, self.reader = reader, CommandReader(reader)
         self.writer = writer
@@ -107,6 +124,10 @@ class ImapConnection(MailboxSession):
         self._resources = ExitStack()  # These are released when the connection ends.
         self.login = LoginState(shared.logins, lambda: self.peer)
         self._resources.callback(self.login.release)
+        self._owner_watch = WatchedAccounts(shared.owner_watches, self.changed)
+        self._share_watch = WatchedAccounts(shared.share_watches, self.changed)
+        self._resources.callback(self.select, None)
+        self._resources.callback(self.set_notifier, None)
         self._end_reason = ""  # This is set once the server has decided to close the connection.
         # This timeout is made to expire in order to interrupt a wait for the client.
         self._interrupt: asyncio.Timeout | None = None
@@ -134,9 +155,33 @@ class ImapConnection(MailboxSession):
         """
         self.login.start_session(user, self.end)
         self.account, self.incarnation = user.account_id, user.incarnation
-        self._bind(self.account, self.incarnation)
+        shared = self.shared
+        self.personal = AccountContext(shared.mail, self.account, self.incarnation, shared.recent)
+        shares = shared.shares.for_user(self.account, self.incarnation)
+        self.namespaces = UserNamespaces(shared.mail, self.personal, shares)
         watch = self.shared.watching.watch(self.account, self.incarnation, self)
         self._resources.enter_context(watch)
+
+    def select(self, selected: SelectedMailbox | None) -> None:
+        """Change the selected mailbox, and watch what the rights on a shared one depend on."""
+        self.selected = selected
+        owners = [selected.owner.key] if selected and selected.owner.is_shared else []
+        self._owner_watch.replace(owners)
+        self._share_watch.replace([self.personal.key] if owners else [])
+
+    def has_selected(self, owner: AccountContext, mailbox_id: str) -> bool:
+        """Return whether a mailbox of the given account is the selected one."""
+        selected = self.selected
+        return selected is not None and (selected.owner.key, selected.mailbox_id) == (
+            owner.key,
+            mailbox_id,
+        )
+
+    def set_notifier(self, notifier: Notifier | None) -> None:
+        """Replace the notifier of the previous NOTIFY command."""
+        if self.notifier is not None:
+            self.notifier.close()
+        self.notifier, self.notify_used = notifier, True
 
     def account_deleted(self) -> None:
         """Close the connection with BYE because its account was deleted."""
@@ -212,6 +257,8 @@ class ImapConnection(MailboxSession):
                     await self._send_unsolicited(idling)
                 elif not input_task.done():
                     self.out.write_untagged("OK Still here")
+                    if self.selected is not None and self.selected.owner.is_shared:
+                        self.changed.set()  # The deletion of a group changes no watched account.
             return input_task.result()
         finally:
             # The stream allows one reader at a time, so the read must end before the next begins.
@@ -224,15 +271,27 @@ class ImapConnection(MailboxSession):
     async def _send_unsolicited(self, idling: bool) -> None:
         self.changed.clear()
         try:
+            highest_modseq = await self._refresh_rights()
             if self.notifier is not None:
                 await self.notifier.send_events(idling)
                 self._correct_highest_modseq()
             elif self.selected is not None and not self.notify_used:
-                await self.send_updates(expunges=True)
+                await self.send_updates(expunges=True, highest_modseq=highest_modseq)
+        except MailraftError as error:
+            if isinstance(error, errors.AccountNotFoundError):
+                await self._verify_own_account()
+            asyncio.get_running_loop().call_later(RETRY_S, self.changed.set)
+
+    async def _verify_own_account(self) -> None:
+        """Raise ByeError if a missing account is the user's own, and not that of another owner."""
+        if not self.account:
+            raise ByeError(ACCOUNT_DELETED)
+        try:
+            await self.personal.mail.get_account(self.account, consistency=Consistency.LEASE)
         except errors.AccountNotFoundError:
             raise ByeError(ACCOUNT_DELETED) from None
         except MailraftError:
-            asyncio.get_running_loop().call_later(RETRY_S, self.changed.set)
+            pass  # The watch of the account also detects its deletion.
 
     async def _read_command(self) -> list[Piece]:
         options = self.settings
@@ -284,7 +343,8 @@ class ImapConnection(MailboxSession):
             if self._consecutive_errors > settings.INVALID_COMMANDS_MAX:
                 raise ByeError("Too many invalid commands") from None
         except errors.AccountNotFoundError:
-            raise ByeError(ACCOUNT_DELETED) from None
+            await self._verify_own_account()
+            self._send_error(self.tag, NoError("Mailbox does not exist", "NONEXISTENT"))
         except MailraftError as error:
             self._send_error(self.tag, from_store_error(error))
         else:
@@ -325,12 +385,36 @@ class ImapConnection(MailboxSession):
         outcome = error.code if error.code == "UNAVAILABLE" else error.status
         self.shared.metrics.responses.labels(outcome).inc()
 
+    async def _send_updates_after(self, command: c.Command, is_shared: bool) -> None:
+        highest_modseq = 0
+        try:
+            if is_shared and isinstance(command, _WITHOUT_SELECTED):
+                try:
+                    highest_modseq = await asyncio.wait_for(
+                        self._refresh_rights(), settings.OWNER_TIMEOUT_S
+                    )
+                except TimeoutError:
+                    return
+            expunges = not isinstance(command, c.StoreCommand) or command.numbers.by_uid
+            await self.send_updates(expunges, highest_modseq=highest_modseq)
+        except ByeError as error:
+            if not is_shared:
+                raise
+            self.end(error.text)  # The client must first learn that its command has succeeded.
+        except MailraftError:
+            # The command has succeeded, and the next one sends the updates. NOOP has no other
+            # purpose, so it fails.
+            if isinstance(command, c.NoopCommand):
+                raise
+
     async def _execute(self, command: c.Command) -> str:
         if not self.account and not isinstance(command, _BEFORE_LOGIN):
             raise BadError("Command is not allowed before login")
         self._command_start_s = time.monotonic()
         if self.selected is not None:
             self.selected.sole_changes = ()
+            if self.selected.owner.is_shared and not isinstance(command, _WITHOUT_SELECTED):
+                await self._refresh_rights()
         handler = self.shared.handlers[type(command)]
         if isinstance(command, c.FetchCommand):
             text = await self._run_fetch(handler(self, command), command.numbers.by_uid)
@@ -343,15 +427,7 @@ class ImapConnection(MailboxSession):
             and not isinstance(command, _SENDS_UPDATES_FIRST)
             and not filtered
         ):
-            try:
-                await self.send_updates(
-                    not isinstance(command, c.StoreCommand) or command.numbers.by_uid
-                )
-            except MailraftError:
-                # The command has succeeded, and the next one sends the updates. NOOP has no
-                # other purpose, so it fails.
-                if isinstance(command, c.NoopCommand):
-                    raise
+            await self._send_updates_after(command, self.selected.owner.is_shared)
             removes = isinstance(command, c.ExpungeCommand | c.ReplaceCommand) or (
                 isinstance(command, c.CopyCommand) and command.move
             )

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from mailraft.client import AsyncClient
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.accounts.shares.received import ShareFinder
+from mailraft.client import AsyncClient, ObjectType
 from mailraft.gateway.auth.logins import LoginManager
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.spool import SpoolBudget
@@ -16,6 +18,7 @@ from mailraft.gateway.imap.connection import ImapConnection, ImapServerState
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.settings import ImapOptions
+from mailraft.gateway.imap.sharing.watches import WatchPool
 from mailraft.gateway.learning.recorder import LessonRecorder
 from mailraft.gateway.sessions.login_state import ProtocolLogins
 from mailraft.gateway.sessions.registry import SessionRegistry
@@ -38,6 +41,7 @@ class ImapServer:
         lessons: LessonRecorder | None = None,
         sessions: SessionRegistry | None = None,
         watching: AccountWatchRegistry | None = None,
+        sharing: SharingPolicy | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
         indexes = MailboxIndexCache(settings.cache_bytes)
@@ -52,6 +56,9 @@ class ImapServer:
             HANDLERS,
             spools or SpoolBudget(),
             lessons,
+            ShareFinder(mail, sharing or SharingPolicy()),
+            WatchPool(mail, ObjectType.MAILBOX, ObjectType.ACCOUNT),
+            WatchPool(mail, ObjectType.DOCUMENT),
         )
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -64,3 +71,5 @@ class ImapServer:
     async def close(self) -> None:
         """Stop watching the store for changes. Call this after the last connection has ended."""
         await self._shared.watching.close()
+        await self._shared.owner_watches.close()
+        await self._shared.share_watches.close()

@@ -17,6 +17,8 @@ BEFORE_LOGIN_MAX_BYTES = sasl.RESPONSE_MAX_BYTES
 # These limit the total size and the number of the messages in one APPEND command.
 APPEND_MAX_BYTES = 2 * limits.UPLOAD_MAX_BYTES
 APPEND_MESSAGES_MAX = 256
+# A command that can succeed without the account of another owner waits this long for it.
+OWNER_TIMEOUT_S = 3.0
 INVALID_COMMANDS_MAX = (
     20  # The connection is closed after more consecutive invalid commands than this.
 )

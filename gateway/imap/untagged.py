@@ -7,16 +7,14 @@ from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
-from mailraft.accounts.keywords import KeywordSpellings
-from mailraft.client import AsyncClient, MailraftError
+from mailraft.client import MailraftError
 from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.mailbox.indexes import MessageChange
-from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.mailbox.selected import KEYWORDS_MAX, SelectedMailbox
 from mailraft.gateway.imap.search.updates import SearchUpdates
 from mailraft.gateway.mailboxes import flags, uids
-from mailraft.gateway.mailboxes.imap_errors import BadError, NoError
+from mailraft.gateway.mailboxes.imap_errors import BadError, NoError, create_permission_error
 
 
 class Notifier(Protocol):
@@ -25,6 +23,9 @@ class Notifier(Protocol):
     async def send_events(self, idling: bool) -> None:
         """Send the NOTIFY events that have occurred since the previous call."""
 
+    def close(self) -> None:
+        """Stop watching the accounts of shared mailboxes."""
+
     async def send_new_messages(self, arrived: uids.Ranges) -> None:
         """Send the requested data of messages that arrived in the selected mailbox."""
 
@@ -32,22 +33,13 @@ class Notifier(Protocol):
 class MailboxSession:
     """The base class of an IMAP connection, which tracks and reports its selected mailbox."""
 
-    def __init__(self, mail: AsyncClient, out: ResponseWriter, recent: RecentTracker) -> None:
-        self.mail, self.out, self.recent = mail, out, recent
-        self.updates = SearchUpdates(mail, out)
-        self.spellings = KeywordSpellings(mail, "")
+    def __init__(self, out: ResponseWriter) -> None:
+        self.out, self.updates = out, SearchUpdates(out)
         self.notifier: Notifier | None = None
         self.notify_used = False  # After NOTIFY NONE, this is true and there is no notifier.
         self.selected: SelectedMailbox | None = None
         self.enabled: set[str] = set()
         self._defer_fetch_responses = False
-
-    def _bind(self, account_id: str, incarnation: str) -> None:
-        """Restrict all later requests and cached state to one incarnation of an account."""
-        self.mail = self.mail.for_incarnation(account_id, incarnation)
-        self.recent = self.recent.for_incarnation(incarnation)
-        self.updates = SearchUpdates(self.mail, self.out)
-        self.spellings = KeywordSpellings(self.mail, account_id)
 
     def require_selected(self) -> SelectedMailbox:
         """Return the selected mailbox. Raises BadError if there is none."""
@@ -55,12 +47,31 @@ class MailboxSession:
             raise BadError("No mailbox selected")
         return self.selected
 
-    def require_writable(self) -> SelectedMailbox:
-        """Return the selected mailbox for a write. Raises NoError if the mailbox is read-only."""
+    def require_writable(self, rights: str = "") -> SelectedMailbox:
+        """Return the selected mailbox for a write that needs the given rights, or raise NoError."""
         selected = self.require_selected()
-        if selected.read_only:
+        if selected.is_examined:
             raise NoError("Mailbox is read-only", "READ-ONLY")
+        if not all(map(selected.may_change, rights)):
+            raise create_permission_error()
         return selected
+
+    async def _refresh_rights(self) -> int:
+        """Read and report the rights on the selected mailbox, if it belongs to another account.
+
+        Return its HIGHESTMODSEQ, or 0 for any other mailbox. Raises ByeError after a revocation.
+        """
+        selected = self.selected
+        if selected is None or not selected.owner.is_shared:
+            return 0
+        old_rights, was_read_only = selected.rights, selected.read_only
+        highest_modseq = await selected.read_rights()
+        if selected.read_only != was_read_only:
+            access = "READ-ONLY" if selected.read_only else "READ-WRITE"
+            self.out.write_untagged(f"OK [{access}] The rights have changed")
+        if (set(old_rights) ^ set(selected.rights)) & set("stw"):
+            self.send_all_flags()
+        return highest_modseq
 
     def enable_condstore(self) -> None:
         """Enable CONDSTORE, as each command that uses MODSEQs does (RFC 7162 section 3.1)."""
@@ -99,7 +110,7 @@ class MailboxSession:
         `highest_modseq` is as in `SelectedMailbox.read_changes`.
         """
         selected = self.require_selected()
-        changes = await selected.read_changes(self.mail, highest_modseq)
+        changes = await selected.read_changes(selected.mail, highest_modseq)
         await self.announce_keywords()
         pacer = Pacer()  # Each step takes milliseconds in a large mailbox with many UID gaps.
         selected.pending_expunges = uids.unite(selected.pending_expunges, changes.vanished)
@@ -179,10 +190,10 @@ class MailboxSession:
         if "IMAP4REV2" in self.enabled:
             return
         if arrived:
-            first = self.recent.get_first_recent_uid(selected.key, arrived[0][0])
+            first = selected.owner.recent.get_first_recent_uid(selected.key, arrived[0][0])
             new = uids.intersect(arrived, [(first, selected.uid_next - 1)])
             if not selected.read_only:
-                self.recent.claim(selected.key, selected.uid_next)
+                selected.owner.recent.claim(selected.key, selected.uid_next)
             selected.recent = uids.merge([*selected.recent, *new])
         visible_recent = uids.intersect(selected.recent, selected.uid_map.ranges)
         if arrived or visible_recent != selected.recent:
@@ -223,7 +234,8 @@ class MailboxSession:
             return []
         names = {each: flags.parse_list(each) for each in set(stored)}
         self.send_new_keywords(flag for each in names.values() for flag in each)
-        spelled = {each: self.spellings.restore_case(names[each]) for each in names}
+        spellings = self.require_selected().owner.spellings
+        spelled = {each: spellings.restore_case(names[each]) for each in names}
         plain = {each: f"({' '.join(spelled[each])})".encode() for each in names}
         is_respelled = any(each != plain[each] for each in plain)
         lists = [plain[each] for each in stored] if is_respelled else stored.copy()
@@ -241,9 +253,10 @@ class MailboxSession:
 
     async def announce_keywords(self) -> None:
         """Announce the keywords that any session of this gateway has seen in the mailbox."""
-        keywords = self.require_selected().shared_keywords
+        selected = self.require_selected()
+        keywords = selected.shared_keywords
         with suppress(MailraftError):  # A keyword also works in lower case.
-            await self.spellings.load(keywords)
+            await selected.owner.spellings.load(keywords)
         self.send_new_keywords(keywords)
 
     def send_new_keywords(self, flag_names: Iterable[str]) -> None:
@@ -262,8 +275,9 @@ class MailboxSession:
     def send_all_flags(self) -> None:
         """Send the FLAGS and PERMANENTFLAGS responses for the selected mailbox."""
         selected = self.require_selected()
-        keywords = self.spellings.restore_case(sorted(selected.keywords))
-        flag_list = " ".join([*flags.SYSTEM.values(), flags.DELETED, *keywords])
-        self.out.write_untagged(f"FLAGS ({flag_list})")
-        permanent = "" if selected.read_only else f"{flag_list} \\*"
+        keywords = selected.owner.spellings.restore_case(sorted(selected.keywords))
+        names = [*flags.SYSTEM.values(), flags.DELETED, *keywords]
+        self.out.write_untagged(f"FLAGS ({' '.join(names)})")
+        rights = "" if selected.is_examined else selected.rights
+        permanent = " ".join(flags.select_permitted([*names, "\\*"], rights))
         self.out.write_untagged(f"OK [PERMANENTFLAGS ({permanent})] Flags permitted")

@@ -20,6 +20,7 @@ SYSTEM = {
     SEEN: "\\Seen",
 }
 _KEYWORDS = {flag.lower(): keyword for keyword, flag in SYSTEM.items()}
+_RIGHTS = {SEEN: "s", "\\seen": "s", "\\deleted": "t"}  # All other flags need the right w.
 # The store keeps keywords in lower case. These keywords have a well-known spelling, and some
 # clients compare them case-sensitively.
 _WELL_KNOWN_SPELLINGS = {
@@ -55,6 +56,11 @@ def parse_list(flag_list: bytes) -> list[str]:
 def select_keywords(flag_names: Iterable[str]) -> set[str]:
     """Return the keywords among the given flag names, leaving out the system flags."""
     return {each for each in flag_names if not each.startswith("\\")}
+
+
+def select_permitted(flags: Iterable[str], rights: str) -> list[str]:
+    """Return the flags or keywords that a user with these rights may change (RFC 4314, 4)."""
+    return [each for each in flags if _RIGHTS.get(each.lower(), "w") in rights]
 
 
 def to_keywords(flags: Iterable[str]) -> tuple[list[str], bool]:

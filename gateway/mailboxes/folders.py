@@ -59,12 +59,13 @@ class MailboxTree:
         folders = cls()
         by_id = {each.id: each async for each in iterate_paced(mailboxes)}
         async for mailbox in iterate_paced(mailboxes):
-            folders._add(_build_path(mailbox, by_id), mailbox)
+            folders.add(_build_path(mailbox, by_id), mailbox)
         if inbox := folders.by_path.get(INBOX):
             folders.subscribed.update(map(folders.resolve, attributes.list_subscriptions(inbox)))
         return folders
 
-    def _add(self, path: str, mailbox: mailbox_pb2.Mailbox) -> None:
+    def add(self, path: str, mailbox: mailbox_pb2.Mailbox) -> None:
+        """Add a mailbox under its full name."""
         if path in self.by_path:
             # In the store a name may contain the separator, so two mailboxes can share a path.
             path = f"{path} ({mailbox.id})"
@@ -104,7 +105,10 @@ def _build_path(mailbox: mailbox_pb2.Mailbox, by_id: dict[str, mailbox_pb2.Mailb
             levels.append(INBOX)
             break
         levels.append(current.name)
-        current = by_id.get(current.parent_id)
+        parent = by_id.get(current.parent_id)
+        if parent is None and current.parent_id:  # The parent is hidden from a grantee.
+            levels += reversed(current.parent_path)
+        current = parent
     return SEPARATOR.join(reversed(levels))
 
 

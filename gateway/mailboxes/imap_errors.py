@@ -54,6 +54,11 @@ class ByeError(ImapError):
     status = "BYE"
 
 
+def create_permission_error() -> NoError:
+    """Return the error for a command that the user's rights do not allow."""
+    return NoError("Permission denied", "NOPERM")
+
+
 def replace_unprintable(text: str) -> str:
     """Replace each character that is not printable ASCII with a question mark."""
     return _UNPRINTABLE.sub("?", text)
@@ -77,6 +82,8 @@ def from_store_error(error: errors.MailraftError) -> NoError:
 
     An error without a specific code is reported as temporary, with UNAVAILABLE.
     """
+    if isinstance(error, errors.RightsMissingError):
+        return create_permission_error()
     for error_class, code in _CODES:
         if isinstance(error, error_class):
             return NoError(" ".join(str(error).split()) or code, code)

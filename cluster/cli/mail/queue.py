@@ -21,7 +21,7 @@ app = typer.Typer(
     help="List, flush and delete queued outgoing mail.", no_args_is_help=True, rich_markup_mode=None
 )
 
-KINDS: Final = ("smtp", "learn")
+KINDS: Final = ("smtp", "learn", "move")
 _COLUMNS: Final = {
     "ID": "id",
     "ACCOUNT": "account",

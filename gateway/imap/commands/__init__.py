@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from mailraft.gateway.imap.commands import (
+    acl,
     appending,
     changing,
     copying,
@@ -31,4 +32,5 @@ HANDLERS: dict[type, Handler] = {
     **idling.HANDLERS,
     **notifying.HANDLERS,
     **quota.HANDLERS,
+    **acl.HANDLERS,
 }

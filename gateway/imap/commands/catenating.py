@@ -14,7 +14,7 @@ from mailraft.gateway.common.spool import Spool, SpooledMessage
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.fetch import parse_section
 from mailraft.gateway.imap.grammar.scanner import CommandScanner, Piece
-from mailraft.gateway.mailboxes import folders
+from mailraft.gateway.imap.mailbox.context import AccountContext
 from mailraft.gateway.mailboxes.content import MessageContent, select_named_fields
 from mailraft.gateway.mailboxes.imap_errors import ImapError, NoError
 from mailraft.gateway.mailboxes.names import normalize_inbox
@@ -79,9 +79,8 @@ async def _copy_url(connection: ImapConnection, url: str, spool: Spool, max_byte
 async def _resolve(
     connection: ImapConnection, url: re.Match[str]
 ) -> tuple[MessageContent, SectionSpec] | None:
-    mail, account = connection.mail, connection.account
     try:
-        mailbox = await _find_mailbox(connection, url["mailbox"])
+        owner, mailbox = await _find_mailbox(connection, url["mailbox"])
         scanner = CommandScanner([f"{unquote(url['section'] or '')}]".encode()])
         section = parse_section(scanner)
         scanner.expect(b"]")
@@ -95,16 +94,20 @@ async def _resolve(
     uid_set = common_pb2.UidSet(
         mailbox_id=mailbox.id, uid_validity=mailbox.uid_validity, ranges=[int(url["uid"])] * 2
     )
+    mail, account = owner.mail, owner.account
     page = await mail.get_messages(account, uid_set, consistency=Consistency.SESSION)
     return (MessageContent(mail, account, page.messages[0]), section) if page.messages else None
 
 
-async def _find_mailbox(connection: ImapConnection, encoded: str | None) -> mailbox_pb2.Mailbox:
-    mail, account = connection.mail, connection.account
+async def _find_mailbox(
+    connection: ImapConnection, encoded: str | None
+) -> tuple[AccountContext, mailbox_pb2.Mailbox]:
     if encoded is not None:
-        return await folders.find(mail, account, normalize_inbox(unquote(encoded)))
-    _, mailbox_id, _ = connection.require_selected().key
-    return await mail.get_mailbox(account, mailbox_id, consistency=Consistency.LEASE)
+        return await connection.namespaces.find(normalize_inbox(unquote(encoded)), "r")
+    selected = connection.require_selected()
+    return selected.owner, await selected.mail.get_mailbox(
+        selected.account, selected.mailbox_id, consistency=Consistency.LEASE
+    )
 
 
 async def _copy_section(

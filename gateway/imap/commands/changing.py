@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mailraft.accounts.retry import write_once
@@ -11,6 +12,7 @@ from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar.search import SearchKey
 from mailraft.gateway.imap.search.matching import find_matches
 from mailraft.gateway.mailboxes import flags, uids
+from mailraft.gateway.mailboxes.imap_errors import create_permission_error
 from mailraft.v1 import common_pb2, message_service_pb2
 from mailraft.wire import limits
 
@@ -22,6 +24,15 @@ _FIRST_SEARCH_MESSAGES = 500
 
 async def _handle_store(connection: ImapConnection, command: c.StoreCommand) -> str:
     selected = connection.require_writable()
+    # The command fails only if the user may change none of its flags (RFC 4314 section 4).
+    permitted = flags.select_permitted(command.flags, selected.rights)
+    if (command.flags and not permitted) or set(selected.rights).isdisjoint("stw"):
+        raise create_permission_error()
+    # The client cannot compute the result of a command that is applied only in part.
+    is_whole = (
+        len(permitted) == len(command.flags) if command.mode else set("stw") <= set(selected.rights)
+    )
+    command = replace(command, flags=tuple(permitted), silent=command.silent and is_whole)
     condition = command.unchanged_since
     if condition is not None:
         connection.enable_condstore()
@@ -34,7 +45,7 @@ async def _handle_store(connection: ImapConnection, command: c.StoreCommand) -> 
     by_uid = command.numbers.by_uid
     ranges = selected.resolve_uids(command.numbers)
     if ranges and command.mode != "-":
-        await connection.spellings.register(command.flags)
+        await selected.owner.spellings.register(command.flags)
     single_batch = uids.count(ranges) <= limits.MESSAGES_PER_COMMAND_MAX
     for uid_set in selected.split_for_writes(ranges):
         reply = await _modify_flags(connection, command, uid_set, known_modseq)
@@ -67,16 +78,17 @@ async def _modify_flags(
     uid_set: common_pb2.UidSet,
     unchanged_since: int | None,
 ) -> message_service_pb2.ModifyKeywordsResponse:
+    selected = connection.require_selected()
     keywords, deleted = flags.to_keywords(command.flags)
     set_deleted = (command.mode != "-") if deleted else (None if command.mode else False)
     return await write_once(
-        connection.mail.modify_keywords,
-        connection.account,
+        selected.mail.modify_keywords,
+        selected.account,
         uid_set,
         add=keywords if command.mode == "+" else (),
         remove=keywords if command.mode == "-" else (),
         replace=None if command.mode else keywords,
-        deleted=set_deleted,
+        deleted=set_deleted if "t" in selected.rights else None,
         unchanged_since=unchanged_since,
     )
 
@@ -102,7 +114,7 @@ async def _handle_expunge(connection: ImapConnection, command: c.ExpungeCommand)
 
     The EXPUNGE responses are sent after this handler, with the other untagged updates.
     """
-    selected = connection.require_writable()
+    selected = connection.require_writable("e")
     ranges = (
         selected.uid_map.ranges if command.uids is None else selected.resolve_uids(command.uids)
     )
@@ -112,7 +124,8 @@ async def _handle_expunge(connection: ImapConnection, command: c.ExpungeCommand)
 
 async def expunge_deleted(connection: ImapConnection, ranges: uids.Ranges) -> None:
     r"""Expunge the messages in the UID ranges that have the \Deleted flag, set by any session."""
-    selected, mail, account = connection.require_selected(), connection.mail, connection.account
+    selected = connection.require_selected()
+    mail, account = selected.mail, selected.account
     mailbox = await mail.get_mailbox(account, selected.mailbox_id, consistency=Consistency.LEASE)
     # Users mostly delete recent mail, so the search starts at the end of the mailbox and stops when
     # all deleted messages are found.

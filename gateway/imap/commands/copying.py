@@ -11,7 +11,9 @@ from mailraft.accounts.retry import is_definite_failure, write_once
 from mailraft.client import MailboxRole, MailraftError, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.gateway.imap.grammar import commands as c
-from mailraft.gateway.mailboxes import folders, uids
+from mailraft.gateway.imap.mailbox.context import AccountContext
+from mailraft.gateway.imap.sharing.transfer import CrossAccountTransfer
+from mailraft.gateway.mailboxes import uids
 from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.v1 import common_pb2, mailbox_pb2
 from mailraft.wire import limits
@@ -26,24 +28,35 @@ log = logging.getLogger(__name__)
 class _MessageTransfer:
     """The progress of one COPY or MOVE command.
 
-    `new_uids` maps each source UID to its UID in the target mailbox, in source order.
+    `owner` is the account of the target mailbox. `new_uids` maps each source UID to its UID in that
+    mailbox, in source order.
     """
 
     connection: ImapConnection
+    owner: AccountContext
     target: mailbox_pb2.Mailbox
     new_uids: dict[int, int] = field(default_factory=dict)
 
-    def format_copyuid(self) -> str:
-        """Format the COPYUID response code for the messages that were transferred so far.
+    def choose_writer(self) -> _MessageTransfer | CrossAccountTransfer:
+        """Return the object that copies or moves the batches of this command."""
+        selected, spools = self.connection.require_selected(), self.connection.shared.spools
+        if selected.owner.key == self.owner.key:
+            return self
+        return CrossAccountTransfer(selected, self.owner, self.target, spools, self.new_uids)
+
+    def format_result(self, text: str) -> str:
+        """Put the COPYUID response code for the messages transferred so far before a text.
 
         The source and target sets correspond by position, so they must not be sorted independently.
         """
+        if "r" not in self.owner.get_rights(self.target):
+            return text  # The UIDs would reveal a count (RFC 4315 section 3).
         sources = uids.format_set(uids.group_consecutive(self.new_uids))
         targets = uids.format_set(uids.group_consecutive(self.new_uids.values()))
-        return f"[COPYUID {self.target.uid_validity} {sources} {targets}]"
+        return f"[COPYUID {self.target.uid_validity} {sources} {targets}] {text}"
 
     async def copy(self, batch: common_pb2.UidSet, *, moving: bool = False) -> None:
-        mail, account = self.connection.mail, self.connection.account
+        mail, account = self.owner.mail, self.owner.account
         # Many clients delete mail by copying it to the trash, which a full account must allow.
         exceed_quota = moving or int(self.target.role) == MailboxRole.TRASH
         reply = await write_once(
@@ -57,14 +70,14 @@ class _MessageTransfer:
         self.new_uids.update(sorted((each.source_uid, each.uid) for each in reply.copied))
 
     async def move(self, batch: common_pb2.UidSet) -> None:
-        mail, account = self.connection.mail, self.connection.account
+        mail, account = self.owner.mail, self.owner.account
         if batch.mailbox_id == self.target.id:
             # A move within one mailbox assigns new UIDs (RFC 6851 section 3.3).
-            copies = _MessageTransfer(self.connection, self.target)
+            copies = _MessageTransfer(self.connection, self.owner, self.target)
             await copies.copy(batch, moving=True)
             if copies.new_uids:
                 new_uids = self._to_target_uid_set(uids.from_numbers(copies.new_uids.values()))
-                await expunge_originals(self.connection, batch, new_uids)
+                await expunge_originals(self.owner, batch, self.owner, new_uids)
             self.new_uids |= copies.new_uids
             return
         try:
@@ -88,7 +101,8 @@ class _MessageTransfer:
 
     async def roll_back(self) -> None:
         """Expunge the copies made so far, because a failed COPY must leave the target unchanged."""
-        mail, account = self.connection.mail, self.connection.account
+        # The user needs no right to expunge for this.
+        mail, account = self.owner.unrestricted, self.owner.account
         copies = uids.from_numbers(self.new_uids.values())
         try:
             for batch in uids.split_into_batches(copies, limits.MESSAGES_PER_COMMAND_MAX):
@@ -109,59 +123,65 @@ class _MessageTransfer:
 
 
 async def expunge_originals(
-    connection: ImapConnection, originals: common_pb2.UidSet, successors: common_pb2.UidSet
+    source: AccountContext,
+    originals: common_pb2.UidSet,
+    target: AccountContext,
+    successors: common_pb2.UidSet,
 ) -> None:
     """Expunge messages that were replaced or moved, or remove their successors if that fails.
 
     A failed command must leave the mailboxes unchanged (RFC 8508 section 3.3, RFC 9051 section
     6.4.8). If the outcome of the expunge is unknown, the successors stay, so that nothing is lost.
     """
-    mail, account = connection.mail, connection.account
     try:
-        await write_once(mail.expunge_messages, account, originals)
+        await write_once(source.mail.expunge_messages, source.account, originals)
     except errors.MailboxNotFoundError:
         pass  # The originals were deleted with their mailbox.
     except MailraftError as failure:
-        if not is_definite_failure(failure):
+        # If the source account is gone, the successors are all that is left.
+        if not is_definite_failure(failure) or isinstance(failure, errors.AccountNotFoundError):
             raise
         try:
-            await write_once(mail.expunge_messages, account, successors)
+            await write_once(target.unrestricted.expunge_messages, target.account, successors)
         except MailraftError as error:
             log.warning(
-                "a failed REPLACE or MOVE of account %s left duplicates: %s", account, error
+                "a failed REPLACE or MOVE of account %s left duplicates: %s", target.account, error
             )
         raise
 
 
 async def _handle_copy_or_move(connection: ImapConnection, command: c.CopyCommand) -> str:
-    selected = connection.require_writable() if command.move else connection.require_selected()
+    selected = connection.require_writable("te") if command.move else connection.require_selected()
     ranges = selected.resolve_uids(command.numbers)
-    mail, account = connection.mail, connection.account
-    transfer = _MessageTransfer(
-        connection, await folders.find(mail, account, command.mailbox, "TRYCREATE")
-    )
+    owner, target = await connection.namespaces.find(command.mailbox, "i", "TRYCREATE")
+    if "r" not in (rights := owner.get_rights(target)):
+        # The UIDVALIDITY is hidden from the user, but is needed to find the copies after a failure.
+        target = await owner.unrestricted.get_mailbox(owner.account, target.id)
+        target.my_rights = rights
+    transfer = _MessageTransfer(connection, owner, target)
     try:
-        if lessons := connection.shared.lessons:
+        if (lessons := connection.shared.lessons) and owner.key == selected.owner.key:
             await lessons.record_transfer(
-                account,
-                connection.incarnation,
+                owner.account,
+                owner.incarnation,
                 selected.split_for_writes(ranges),
                 selected.mailbox_id,
                 transfer.target,
-                command.mailbox.split(SEPARATOR),
+                command.mailbox.removeprefix(owner.prefix).split(SEPARATOR),
             )
         if command.move:
             return await _move(transfer, ranges)
         return await _copy(transfer, ranges, command.numbers.by_uid)
     except errors.MailboxNotFoundError:
-        await folders.find(mail, account, command.mailbox, "TRYCREATE")
+        await connection.namespaces.find(command.mailbox, "i", "TRYCREATE")
         raise  # The target exists, so it is the selected mailbox that was deleted.
 
 
 async def _copy(transfer: _MessageTransfer, ranges: uids.Ranges, by_uid: bool) -> str:
+    writer = transfer.choose_writer()
     try:
         for batch in transfer.connection.require_selected().split_for_writes(ranges):
-            await transfer.copy(batch)
+            await writer.copy(batch)
         # UID COPY ignores UIDs that do not exist; COPY is all or nothing (RFC 2180 section 4.4).
         if not by_uid and len(transfer.new_uids) < uids.count(ranges):
             raise NoError("Some of the requested messages no longer exist", "EXPUNGEISSUED")
@@ -170,21 +190,18 @@ async def _copy(transfer: _MessageTransfer, ranges: uids.Ranges, by_uid: bool) -
         with suppress(MailraftError):  # The expunges let the client correct its command.
             await transfer.connection.send_updates(expunges=True)
         raise
-    return (
-        f"{transfer.format_copyuid()} Copy completed"
-        if transfer.new_uids
-        else "No messages to copy"
-    )
+    return transfer.format_result("Copy completed") if transfer.new_uids else "No messages to copy"
 
 
 async def _move(transfer: _MessageTransfer, ranges: uids.Ranges) -> str:
+    writer = transfer.choose_writer()
     try:
         for batch in transfer.connection.require_selected().split_for_writes(ranges):
-            await transfer.move(batch)
+            await writer.move(batch)
     finally:
         # If a batch fails, the earlier ones stay moved, and the client needs their new UIDs.
         if transfer.new_uids:
-            transfer.connection.out.write_untagged(f"OK {transfer.format_copyuid()} Moved")
+            transfer.connection.out.write_untagged("OK ", transfer.format_result("Moved"))
     return "Move completed" if transfer.new_uids else "No messages to move"
 
 

@@ -107,6 +107,7 @@ class SectionSender:
     async def send_page(self, page: Page, pipeline: FetchPipeline | None = None) -> int:
         """Send the messages of a page that still exist, and return their number."""
         messages, count = page.messages[:], 0
+        self._selected.owner.qualify_ids(messages)
         # A user who opens one message does not wait behind the downloads of others.
         is_short = len(messages) == 1 and messages[0].size_bytes <= SINGLE_READ_MAX_BYTES
         pacer = Pacer() if is_short else self._downloads.pacer
@@ -142,9 +143,9 @@ class SectionSender:
         consistency: Consistency = Consistency.SESSION,
     ) -> Page:
         is_large = page_bytes > read_ahead.ONE_BODY_BYTES
-        async with read_ahead.take_turn(self._connection.mail) if is_large else nullcontext():
-            return await self._connection.mail.get_messages(
-                self._connection.account,
+        async with read_ahead.take_turn(self._selected.mail) if is_large else nullcontext():
+            return await self._selected.mail.get_messages(
+                self._selected.account,
                 uid_set,
                 page_token=token,
                 view=self._view,
@@ -177,9 +178,9 @@ class SectionSender:
 
         A task would cost more than the preparation of any other message.
         """
-        connection, messages = self._connection, page.messages
+        selected, messages = self._selected, page.messages
         if self._lacks_header:
-            await load_headers(connection.mail, connection.account, [messages[i] for i in batch])
+            await load_headers(selected.mail, selected.account, [messages[i] for i in batch])
         if self._needs_structure:
             indexes = list(batch)
         elif self._needs_bodies:
@@ -193,12 +194,12 @@ class SectionSender:
 
     async def _prepare(self, page: Page, index: int, pacer: Pacer) -> list[FetchValue] | Exception:
         """Return the values of a message, or an error that must wait for the earlier responses."""
-        connection, message = self._connection, page.messages[index]
+        selected, message = self._selected, page.messages[index]
         await pacer.checkpoint()
         stored = page.decode_body(index)
         if stored is not None and self._is_plain_download:
             return [format_literal(convert_to_crlf(stored))]
-        content = MessageContent(connection.mail, connection.account, message, pacer, stored)
+        content = MessageContent(selected.mail, selected.account, message, pacer, stored)
         try:
             return await self._content_items.prepare(content)
         except (errors.MailraftError, NoError) as error:
@@ -275,11 +276,11 @@ class SectionSender:
 
     async def _store_seen(self, sent: list[int]) -> dict[int, message_service_pb2.KeywordChange]:
         await self._out.flush()
-        connection = self._connection
+        selected = self._selected
         changes: dict[int, message_service_pb2.KeywordChange] = {}
         for uid_set in self._selected.to_uid_sets(uids.from_numbers(sent)):
             reply = await write_once(
-                connection.mail.modify_keywords, connection.account, uid_set, add=[flags.SEEN]
+                selected.mail.modify_keywords, selected.account, uid_set, add=[flags.SEEN]
             )
             changes |= {each.uid: each for each in reply.changed}
         return changes

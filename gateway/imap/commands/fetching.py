@@ -33,14 +33,14 @@ async def _handle_fetch(connection: ImapConnection, command: c.FetchCommand) -> 
     if command.vanished and "QRESYNC" not in connection.enabled:
         raise BadError("VANISHED requires ENABLE QRESYNC")
     items = _list_items(connection, command)
-    set_seen = any(not each.peek for each in command.items) and not selected.read_only
+    set_seen = any(not each.peek for each in command.items) and selected.may_change("s")
     if command.changed_since is None and any(each.section is not None for each in items):
         return await _fetch_sections(connection, command, items, set_seen)
     await _send_updates(connection, command)
     ranges = selected.resolve_uids(command.numbers)
     if command.changed_since is not None:
         expunged, changes = await selected.read_changes_since(
-            connection.mail,
+            selected.mail,
             command.changed_since,
             command.numbers.ranges if command.vanished else (),
         )
@@ -123,7 +123,8 @@ async def _send_messages(
     if any(each.section is not None for each in items):
         return await SectionSender(connection, items, set_seen).send(ranges)
     names, count = {each.name for each in items} - {"UID"}, 0
-    async for table in tables.read(connection.mail, connection.require_selected(), ranges, names):
+    selected = connection.require_selected()
+    async for table in tables.read(selected.mail, selected, ranges, names):
         await _send_table(connection, table, items)
         count += len(table.uids)
     return count

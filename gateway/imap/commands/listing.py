@@ -1,15 +1,18 @@
-"""The commands LIST and LSUB (RFC 9051 section 6.3.9, RFC 5258, RFC 5819, RFC 6154)."""
+"""The commands LIST and LSUB (RFC 9051 section 6.3.9, RFC 5258, RFC 5819, RFC 6154, RFC 8440)."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mailraft.client import MailraftError
 from mailraft.client.paths import SEPARATOR
 from mailraft.common.pacing import iterate_paced
+from mailraft.gateway.imap.commands.acl import send_my_rights
 from mailraft.gateway.imap.commands.mailboxes import send_status
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox.patterns import MailboxPatterns
+from mailraft.gateway.imap.sharing.tree import VisibleMailboxes, read_visible
 from mailraft.gateway.mailboxes import folders, names
 from mailraft.gateway.mailboxes.folders import INBOX, MailboxTree
 from mailraft.gateway.mailboxes.imap_errors import BadError
@@ -39,7 +42,10 @@ async def _handle_list(connection: ImapConnection, command: c.ListMailboxesComma
         )
     if "HIGHESTMODSEQ" in command.status:
         connection.enable_condstore()
-    account_folders = await folders.read(connection.mail, connection.account)
+    visible = await read_visible(connection.namespaces, patterns.may_match_along)
+    if visible.warning:
+        connection.out.write_untagged("NO ", visible.warning)
+    account_folders = visible.tree
     selected = _apply_selection_options(command, account_folders)
     listed = {path async for path in iterate_paced(selected) if patterns.match(path)}
     # A superior name is listed in place of the selected names that the patterns do not match.
@@ -49,7 +55,7 @@ async def _handle_list(connection: ImapConnection, command: c.ListMailboxesComma
     elif not recursive and not command.is_lsub:
         # A stored name may contain the separator. Clients that descend level by level find such a
         # mailbox only through a placeholder.
-        superiors = set() if command.selection else superiors - selected
+        superiors = set() if command.selection else (superiors | visible.placeholders) - selected
     listed |= {path async for path in iterate_paced(superiors) if patterns.match(path)}
     with_child_info = await _find_superiors(selected) if recursive else set()
     missing = listed - account_folders.by_path.keys()
@@ -59,17 +65,35 @@ async def _handle_list(connection: ImapConnection, command: c.ListMailboxesComma
             attributes = [] if path in selected else ["\\Noselect"]
         else:
             attributes = _list_attributes(
-                command, account_folders, path, with_children, "IMAP4REV2" in connection.enabled
+                command, visible, path, with_children, "IMAP4REV2" in connection.enabled
             )
         connection.out.write_untagged(
             f'{verb} ({" ".join(attributes)}) "{SEPARATOR}" ',
             output.format_mailbox_name(path, connection.utf8),
             ' ("CHILDINFO" ("SUBSCRIBED"))' if path in with_child_info else "",
         )
-        if command.status and path in selected and path in account_folders.by_path:
-            await send_status(connection, path, account_folders.by_path[path], command.status)
+        if command.returned and path in selected and path in account_folders.by_path:
+            await _send_return_data(connection, command, visible, path)
         await connection.out.drain()
     return f"{verb.capitalize()} completed"
+
+
+async def _send_return_data(
+    connection: ImapConnection,
+    command: c.ListMailboxesCommand,
+    visible: VisibleMailboxes,
+    path: str,
+) -> None:
+    """Send the STATUS and MYRIGHTS responses that follow the LIST response of a mailbox."""
+    (owner, mailbox), rights = visible.get_source(path), visible.get_rights(path)
+    if command.status and "r" in rights:
+        try:
+            await send_status(connection, owner, path, mailbox, command.status)
+        except MailraftError:
+            if not owner.is_shared:  # Another owner must not fail the LIST (RFC 5819 section 2).
+                raise
+    if "MYRIGHTS" in command.returned and rights:
+        send_my_rights(connection, path, rights)
 
 
 def _apply_selection_options(
@@ -101,11 +125,12 @@ async def _find_superiors(paths: set[str]) -> set[str]:
 
 def _list_attributes(
     command: c.ListMailboxesCommand,
-    account_folders: MailboxTree,
+    visible: VisibleMailboxes,
     path: str,
     with_children: set[str],
     rev2: bool,
 ) -> list[str]:
+    account_folders = visible.tree
     requested = "SUBSCRIBED" in command.selection or "SUBSCRIBED" in command.returned
     subscribed = ["\\Subscribed"] if requested and path in account_folders.subscribed else []
     mailbox = account_folders.by_path.get(path)
@@ -118,6 +143,8 @@ def _list_attributes(
         missing = "\\NonExistent" if command.extended or rev2 else "\\Noselect"
         return [missing, "\\HasChildren", *subscribed]
     children = "\\HasChildren" if mailbox.id in account_folders.parent_ids else "\\HasNoChildren"
+    if command.status and (rights := visible.get_rights(path)) and "r" not in rights:
+        return [children, *subscribed, "\\Noselect"]  # This explains the missing STATUS.
     use = folders.get_special_use(mailbox)
     return [children, *subscribed, *([use] if use else [])]
 

@@ -13,13 +13,17 @@ from mailraft.common.pacing import Pacer, iterate_paced
 from mailraft.gateway.imap.grammar import commands as c
 from mailraft.gateway.imap.grammar import output
 from mailraft.gateway.imap.mailbox import initial_state, tables
+from mailraft.gateway.imap.mailbox.context import AccountContext
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
+from mailraft.gateway.imap.sharing.owner import SharedContext
 from mailraft.gateway.mailboxes import attributes, folders, names
 from mailraft.gateway.mailboxes.imap_errors import ImapError, NoError
 from mailraft.v1 import common_pb2, mailbox_pb2, search_pb2
 
 if TYPE_CHECKING:
     from mailraft.gateway.imap.connection import Handler, ImapConnection
+
+_OTHER_ACCOUNT = "Cannot rename a mailbox into another account; move its messages instead"
 
 
 async def _handle_create(connection: ImapConnection, command: c.CreateCommand) -> str:
@@ -29,12 +33,11 @@ async def _handle_create(connection: ImapConnection, command: c.CreateCommand) -
             raise NoError(f"Unsupported special use {command.role}", "USEATTR")
         role = folders.ROLES[command.role.lower()]
     path = command.mailbox.removesuffix(SEPARATOR)
-    created = await folders.create(connection.mail, connection.account, path, role)
-    connection.recent.claim(
-        (connection.account, created.id, created.uid_validity), created.uid_next
-    )
+    owner, relative_path = await connection.namespaces.locate_new(path)
+    created = await owner.create(relative_path, role)
+    owner.recent.claim((owner.account, created.id, created.uid_validity), created.uid_next)
     _report_normalized_name(connection, path, created.subscribed)
-    return f"[MAILBOXID ({created.id})] Create completed"
+    return f"[MAILBOXID ({owner.id_prefix}{created.id})] Create completed"
 
 
 def _report_normalized_name(connection: ImapConnection, path: str, subscribed: bool) -> None:
@@ -57,14 +60,14 @@ def send_list(
 
 
 async def _handle_delete(connection: ImapConnection, command: c.DeleteCommand) -> str:
-    mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
+    owner, mailbox = await connection.namespaces.find(command.mailbox, "x")
     if folders.is_inbox(mailbox):
         raise NoError("INBOX cannot be deleted", "CANNOT")
-    await write_once(connection.mail.delete_mailbox, connection.account, mailbox.id, force=True)
+    await write_once(owner.mail.delete_mailbox, owner.account, mailbox.id, force=True)
     if mailbox.subscribed:
         await _keep_subscriptions(connection, [names.normalize(command.mailbox)])
-    if connection.selected and connection.selected.mailbox_id == mailbox.id:
-        connection.selected = None
+    if connection.has_selected(owner, mailbox.id):
+        connection.select(None)
         connection.out.write_untagged("OK [CLOSED] The selected mailbox was deleted")
     return "Delete completed"
 
@@ -72,7 +75,7 @@ async def _handle_delete(connection: ImapConnection, command: c.DeleteCommand) -
 async def _keep_subscriptions(connection: ImapConnection, paths: list[str]) -> None:
     """Keep names subscribed after their mailboxes are gone (RFC 3501 section 6.3.6)."""
     try:
-        await attributes.add_subscriptions(connection.mail, connection.account, paths)
+        await attributes.add_subscriptions(connection.personal.mail, connection.account, paths)
     except (ImapError, MailraftError):
         # The command itself has taken effect, so it must not be reported as failed.
         connection.out.write_untagged(
@@ -81,8 +84,14 @@ async def _keep_subscriptions(connection: ImapConnection, paths: list[str]) -> N
 
 
 async def _handle_rename(connection: ImapConnection, command: c.RenameCommand) -> str:
-    mail, account = connection.mail, connection.account
+    mail, account = connection.personal.mail, connection.account
     requested = command.new_name.removesuffix(SEPARATOR)
+    source_owner, source = await connection.namespaces.locate(command.mailbox)
+    if source_owner is not connection.personal:
+        return await _rename_shared(connection, command.mailbox, source, requested)
+    if (await connection.namespaces.locate(requested))[0] is not connection.personal:
+        raise NoError(_OTHER_ACCOUNT, "CANNOT")
+    await connection.namespaces.locate_new(requested)
     account_folders = await folders.read_for_existing(mail, account, command.mailbox, requested)
     source = account_folders.resolve(command.mailbox)
     mailbox = account_folders.find(source)
@@ -106,6 +115,20 @@ async def _handle_rename(connection: ImapConnection, command: c.RenameCommand) -
     if subscribed:
         await _keep_subscriptions(connection, sorted(subscribed))
     _report_normalized_name(connection, requested, mailbox.subscribed)
+    return "Rename completed"
+
+
+async def _rename_shared(connection: ImapConnection, name: str, source: str, new_name: str) -> str:
+    """Rename a mailbox of another owner. `source` is its name within that account."""
+    owner, mailbox = await connection.namespaces.find(name, "x")
+    target_owner, target = await connection.namespaces.locate(new_name)
+    if not isinstance(target_owner, SharedContext) or target_owner.key != owner.key:
+        raise NoError(_OTHER_ACCOUNT, "CANNOT")
+    if folders.is_inbox(mailbox):
+        raise NoError("Only its owner can rename an INBOX", "CANNOT")
+    if _is_within(names.get_parent(names.normalize(target)), names.normalize(source)):
+        raise NoError("Cannot rename a mailbox to a name below itself", "CANNOT")
+    await target_owner.rename(mailbox, target)
     return "Rename completed"
 
 
@@ -136,7 +159,7 @@ async def _update_special_use(
     for mailbox_id, role in roles.items():
         with suppress(errors.MailboxRoleExistsError, errors.MailboxNotFoundError):
             await write_once(
-                connection.mail.update_mailbox, connection.account, mailbox_id, role=role
+                connection.personal.mail.update_mailbox, connection.account, mailbox_id, role=role
             )
 
 
@@ -151,17 +174,29 @@ def _is_in_trash(account_folders: folders.MailboxTree, path: str) -> bool:
 
 async def _rename_inbox(connection: ImapConnection, inbox: mailbox_pb2.Mailbox, target: str) -> str:
     """Move all messages of INBOX to a new mailbox (RFC 9051 section 6.3.6)."""
-    created = await folders.create(connection.mail, connection.account, target)
+    created = await folders.create(connection.personal.mail, connection.account, target)
     all_uids = common_pb2.UidSet(
         mailbox_id=inbox.id, uid_validity=inbox.uid_validity, ranges=[1, 2**32 - 1]
     )
-    await write_once(connection.mail.move_messages, connection.account, all_uids, created.id)
+    await write_once(
+        connection.personal.mail.move_messages, connection.account, all_uids, created.id
+    )
     return "Rename completed"
 
 
 async def _handle_subscribe(connection: ImapConnection, command: c.SubscribeCommand) -> str:
-    mail, account = connection.mail, connection.account
+    mail, account = connection.personal.mail, connection.account
     requested = command.mailbox.removesuffix(SEPARATOR)
+    owner, path = await connection.namespaces.locate(requested)
+    if owner is not connection.personal:
+        if isinstance(owner, SharedContext) and (tree := await owner.read_tree()).get(path):
+            shares = connection.namespaces.shares
+            await shares.set_subscribed(owner.share, tree.resolve(path), command.subscribed)
+        elif command.subscribed:
+            raise NoError("Mailbox does not exist", "NONEXISTENT")
+        if command.subscribed:
+            return "Subscribe completed"
+        # The name may also be subscribed as that of a former personal mailbox.
     account_folders = await folders.read_for_existing(mail, account, requested)
     path = account_folders.resolve(requested)
     mailbox = account_folders.by_path.get(path)
@@ -175,16 +210,21 @@ async def _handle_subscribe(connection: ImapConnection, command: c.SubscribeComm
 
 
 async def _handle_namespace(connection: ImapConnection, _: c.NamespaceCommand) -> str:
-    connection.out.write_untagged(f'NAMESPACE (("" "{SEPARATOR}")) NIL NIL')
+    others = f'(("{await connection.namespaces.read_root()}{SEPARATOR}" "{SEPARATOR}"))'
+    connection.out.write_untagged(f'NAMESPACE (("" "{SEPARATOR}")) {others} NIL')
     return "Namespace completed"
 
 
 async def send_status(
-    connection: ImapConnection, path: str, mailbox: mailbox_pb2.Mailbox, items: tuple[str, ...]
+    connection: ImapConnection,
+    owner: AccountContext,
+    path: str,
+    mailbox: mailbox_pb2.Mailbox,
+    items: tuple[str, ...],
 ) -> None:
     """Send an untagged STATUS response."""
-    key = connection.account, mailbox.id, mailbox.uid_validity
-    recent = mailbox.uid_next - connection.recent.get_first_recent_uid(key, mailbox.uid_next)
+    key = owner.account, mailbox.id, mailbox.uid_validity
+    recent = mailbox.uid_next - owner.recent.get_first_recent_uid(key, mailbox.uid_next)
     values = {
         "MESSAGES": mailbox.total_messages,
         "UIDNEXT": mailbox.uid_next,
@@ -194,29 +234,32 @@ async def send_status(
         "SIZE": mailbox.size_bytes,
         "RECENT": max(0, min(recent, mailbox.total_messages)),
         "HIGHESTMODSEQ": mailbox.highest_modseq,
-        "MAILBOXID": f"({mailbox.id})",
+        "MAILBOXID": f"({owner.id_prefix}{mailbox.id})",
         "APPENDLIMIT": connection.settings.message_max_bytes,
         "DELETED-STORAGE": 0,
     }
     if "SIZE" in items and mailbox.total_messages:
         with suppress(errors.MailboxNotFoundError):  # A concurrent DELETE must not fail a LIST.
-            values["SIZE"] = await _sum_message_sizes(connection, mailbox)
+            values["SIZE"] = await _sum_message_sizes(connection, owner, mailbox)
     if "DELETED-STORAGE" in items and mailbox.deleted_messages:
-        values["DELETED-STORAGE"] = await _sum_deleted_bytes(connection, mailbox)
+        values["DELETED-STORAGE"] = await _sum_deleted_bytes(owner, mailbox)
     pairs = " ".join(f"{item} {values[item]}" for item in dict.fromkeys(items))
     connection.out.write_untagged(
         "STATUS ", output.format_mailbox_name(path, connection.utf8), f" ({pairs})"
     )
 
 
-async def _sum_message_sizes(connection: ImapConnection, mailbox: mailbox_pb2.Mailbox) -> int:
+async def _sum_message_sizes(
+    connection: ImapConnection, owner: AccountContext, mailbox: mailbox_pb2.Mailbox
+) -> int:
     """Return the sum of RFC822.SIZE over all messages of a mailbox (RFC 8438 section 3).
 
     The store's own counter is too low for messages that are stored with bare LF line endings.
     """
-    mail, account = connection.mail, connection.account
-    index = connection.shared.indexes.get_or_create(account, mailbox, connection.incarnation)
-    view = SelectedMailbox(account, mailbox, index, read_only=True)
+    mail, view = (
+        owner.mail,
+        SelectedMailbox(owner, mailbox, connection.shared.indexes, read_only=True),
+    )
     ranges, _ = await initial_state.read_uids(mail, view, mailbox)
     total_bytes = 0
     async for table in tables.read(mail, view, ranges, ["RFC822.SIZE"]):
@@ -224,12 +267,10 @@ async def _sum_message_sizes(connection: ImapConnection, mailbox: mailbox_pb2.Ma
     return total_bytes
 
 
-async def _sum_deleted_bytes(connection: ImapConnection, mailbox: mailbox_pb2.Mailbox) -> int:
+async def _sum_deleted_bytes(owner: AccountContext, mailbox: mailbox_pb2.Mailbox) -> int:
     deleted_only = search_pb2.MessageFilter(deleted=True)
     total_bytes, pacer = 0, Pacer()
-    async for message in connection.mail.iter_messages(
-        connection.account, mailbox.id, only=deleted_only
-    ):
+    async for message in owner.mail.iter_messages(owner.account, mailbox.id, only=deleted_only):
         total_bytes += message.size_bytes
         await pacer.checkpoint()
     return total_bytes
@@ -238,8 +279,8 @@ async def _sum_deleted_bytes(connection: ImapConnection, mailbox: mailbox_pb2.Ma
 async def _handle_status(connection: ImapConnection, command: c.StatusCommand) -> str:
     if "HIGHESTMODSEQ" in command.items:
         connection.enable_condstore()
-    mailbox = await folders.find(connection.mail, connection.account, command.mailbox)
-    await send_status(connection, command.mailbox, mailbox, command.items)
+    owner, mailbox = await connection.namespaces.find(command.mailbox, "r")
+    await send_status(connection, owner, command.mailbox, mailbox, command.items)
     return "Status completed"
 
 

@@ -1,6 +1,7 @@
 """The commands GETQUOTA and GETQUOTAROOT (RFC 9208).
 
-An account has a single quota root, which covers all of its mailboxes.
+An account has a single quota root, which covers all of its mailboxes. A shared mailbox reports
+no root, because the usage of its owner includes hidden mailboxes.
 """
 
 from __future__ import annotations
@@ -18,11 +19,15 @@ if TYPE_CHECKING:
 
 
 async def _handle_get_quota(connection: ImapConnection, command: c.GetQuotaCommand) -> str:
-    mail, account = connection.mail, connection.account
+    mail, account = connection.personal.mail, connection.account
     if command.root is None:
         # The mailbox need not exist (RFC 9208 section 4.2.2), but its name is echoed.
         names.validate(command.mailbox)
         name = output.format_mailbox_name(command.mailbox, connection.utf8)
+        owner, _ = await connection.namespaces.locate(command.mailbox)
+        if owner is not connection.personal:
+            connection.out.write_untagged("QUOTAROOT ", name)
+            return "Getquotaroot completed"
         connection.out.write_untagged("QUOTAROOT ", name, ' ""')
     elif command.root:
         raise NoError("Quota root does not exist", "NONEXISTENT")

@@ -41,7 +41,7 @@ async def _search_and_respond(connection: ImapConnection, command: c.SearchComma
     matches, modseqs = await _find_matches(connection, command.key, command.by_uid)
     ordered = matches
     if command.sort:
-        order = await sorting.sort_messages(connection.mail, selected, matches, command.sort)
+        order = await sorting.sort_messages(selected.mail, selected, matches, command.sort)
         ordered = await results.to_runs((uid, uid) for uid in order)
     modseq = 0
     if _has_modseq_key(command.key):
@@ -80,7 +80,7 @@ async def _send_results(
 async def _handle_thread(connection: ImapConnection, command: c.ThreadCommand) -> str:
     selected = connection.require_selected()
     matches, _ = await _find_matches(connection, command.key, command.by_uid)
-    envelopes = sorting.read_envelopes(connection.mail, selected, matches)
+    envelopes = sorting.read_envelopes(selected.mail, selected, matches)
     number_of_uid = int if command.by_uid else selected.uid_map.to_sequence_number
     thread_list = await threads.thread_messages(command.algorithm, envelopes, number_of_uid)
     connection.out.write_untagged("THREAD", f" {thread_list}" if thread_list else "")
@@ -105,7 +105,8 @@ async def _find_matches(
     await connection.send_updates(expunges=by_uid and not has_sequence_numbers)
     if _has_modseq_key(key):
         connection.enable_condstore()
-    search = find_matches(connection.mail, connection.require_selected(), key)
+    selected = connection.require_selected()
+    search = find_matches(selected.mail, selected, key)
     return await cancel_on_disconnect(connection, search)
 
 
@@ -117,13 +118,11 @@ async def _find_highest_modseq(
     connection: ImapConnection, returned: uids.Ranges, recent_modseqs: dict[int, int]
 ) -> int:
     """Return the highest MODSEQ of the returned messages, or 0 (RFC 7162 section 3.1.5)."""
-    highest = 0
+    selected, highest = connection.require_selected(), 0
     async for batch in results.iter_batches(uids.iter_numbers(returned)):
         highest = max(highest, *(recent_modseqs.get(uid, 0) for uid in batch))
     if not highest:  # The search has read only the MODSEQs above its keys, as in NOT MODSEQ 7.
-        async for table in tables.read(
-            connection.mail, connection.require_selected(), returned, ["MODSEQ"]
-        ):
+        async for table in tables.read(selected.mail, selected, returned, ["MODSEQ"]):
             highest = max([highest, *(int(each[1:-1]) for each in table.columns["MODSEQ"])])
     return highest
 

@@ -27,6 +27,7 @@ _AUTHENTICATED_CAPABILITIES = (
     *("THREAD=ORDEREDSUBJECT", "CONDSTORE", "QRESYNC", "OBJECTID", "SAVEDATE", "WITHIN"),
     *("QUOTA", "QUOTA=RES-STORAGE", "QUOTA=RES-MESSAGE", "BINARY", "PREVIEW"),
     *("COMPRESS=DEFLATE", "CATENATE", "REPLACE", "CONTEXT=SEARCH", "NOTIFY", "THREAD=REFS"),
+    *("ACL", "RIGHTS=texk", "LIST-MYRIGHTS"),
 )
 _ENABLED_BY = {
     "CONDSTORE": {"CONDSTORE"},
@@ -85,7 +86,8 @@ async def _handle_noop(_: ImapConnection, __: c.NoopCommand) -> str:
 
 async def _handle_logout(connection: ImapConnection, _: c.LogoutCommand) -> str:
     connection.out.write_untagged("BYE Logging out")
-    connection.selected, connection.ended = None, True
+    connection.select(None)
+    connection.ended = True
     return "Logout completed"
 
 
@@ -154,7 +156,7 @@ def _check_login_allowed(connection: ImapConnection) -> None:
 async def _log_in(connection: ImapConnection, user: AuthenticatedUser) -> str:
     connection.log_in(user)
     if connection.settings.default_mailboxes:
-        await create_default_mailboxes(connection.mail, connection.account)
+        await create_default_mailboxes(connection.personal.mail, connection.account)
     return f"[CAPABILITY {format_capabilities(connection)}] Logged in"
 
 

@@ -306,6 +306,49 @@ class GetQuotaCommand:
     mailbox: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class SetAclCommand:
+    """The SETACL command (RFC 4314 section 3.1).
+
+    `mode` is "+" to add the rights, "-" to remove them, and empty to replace all rights.
+    """
+
+    mailbox: str
+    identifier: str
+    mode: str
+    rights: str
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteAclCommand:
+    """The DELETEACL command (RFC 4314 section 3.2)."""
+
+    mailbox: str
+    identifier: str
+
+
+@dataclass(frozen=True, slots=True)
+class GetAclCommand:
+    """The GETACL command (RFC 4314 section 3.3)."""
+
+    mailbox: str
+
+
+@dataclass(frozen=True, slots=True)
+class ListRightsCommand:
+    """The LISTRIGHTS command (RFC 4314 section 3.4)."""
+
+    mailbox: str
+    identifier: str
+
+
+@dataclass(frozen=True, slots=True)
+class MyRightsCommand:
+    """The MYRIGHTS command (RFC 4314 section 3.5)."""
+
+    mailbox: str
+
+
 Command = (
     CapabilityCommand
     | NoopCommand
@@ -337,4 +380,9 @@ Command = (
     | StoreCommand
     | CopyCommand
     | GetQuotaCommand
+    | SetAclCommand
+    | DeleteAclCommand
+    | GetAclCommand
+    | ListRightsCommand
+    | MyRightsCommand
 )

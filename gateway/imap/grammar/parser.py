@@ -172,7 +172,7 @@ def _parse_list(scanner: CommandScanner) -> c.Command:
             scanner.read_list(lambda: _parse_list_return_option(scanner), allow_empty=True)
         )
     unknown = {*selection} - {"SUBSCRIBED", "REMOTE", "RECURSIVEMATCH", "SPECIAL-USE"}
-    unknown |= {*returned} - {"SUBSCRIBED", "CHILDREN", "STATUS", "SPECIAL-USE"}
+    unknown |= {*returned} - {"SUBSCRIBED", "CHILDREN", "STATUS", "SPECIAL-USE", "MYRIGHTS"}
     if unknown or {*selection} in ({"RECURSIVEMATCH"}, {"RECURSIVEMATCH", "REMOTE"}):
         raise BadError(
             f"Invalid LIST option: {' '.join(unknown) or 'RECURSIVEMATCH requires SUBSCRIBED'}"
@@ -424,6 +424,23 @@ def _parse_copy(scanner: CommandScanner, by_uid: bool, move: bool) -> c.Command:
     return c.CopyCommand(numbers, scanner.read_mailbox_name(), move)
 
 
+def _parse_mailbox_and_identifier(scanner: CommandScanner) -> tuple[str, str]:
+    mailbox = scanner.read_mailbox_name()
+    scanner.expect_space()
+    identifier = scanner.read_text()
+    if not identifier or not identifier.isprintable():
+        raise BadError("Invalid identifier")
+    return mailbox, identifier
+
+
+def _parse_set_acl(scanner: CommandScanner) -> c.Command:
+    mailbox, identifier = _parse_mailbox_and_identifier(scanner)
+    scanner.expect_space()
+    rights = scanner.read_text()
+    mode = rights[0] if rights.startswith(("+", "-")) else ""
+    return c.SetAclCommand(mailbox, identifier, mode, rights.removeprefix(mode))
+
+
 _COMMANDS_WITHOUT_ARGUMENTS: dict[str, c.Command] = {
     "CAPABILITY": c.CapabilityCommand(),
     "NOOP": c.NoopCommand(),
@@ -460,6 +477,11 @@ _PARSERS: dict[str, Callable[[CommandScanner], c.Command]] = {
     "SETQUOTA": _reject_set_quota,
     "GETQUOTA": lambda scanner: c.GetQuotaCommand(scanner.read_text()),
     "GETQUOTAROOT": lambda scanner: c.GetQuotaCommand(None, scanner.read_mailbox_name()),
+    "SETACL": _parse_set_acl,
+    "DELETEACL": lambda scanner: c.DeleteAclCommand(*_parse_mailbox_and_identifier(scanner)),
+    "GETACL": lambda scanner: c.GetAclCommand(scanner.read_mailbox_name()),
+    "LISTRIGHTS": lambda scanner: c.ListRightsCommand(*_parse_mailbox_and_identifier(scanner)),
+    "MYRIGHTS": lambda scanner: c.MyRightsCommand(scanner.read_mailbox_name()),
     "UID EXPUNGE": lambda scanner: c.ExpungeCommand(scanner.read_sequence_set(by_uid=True)),
 }
 for _prefix, _by_uid in (("", False), ("UID ", True)):

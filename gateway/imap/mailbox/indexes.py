@@ -172,16 +172,23 @@ class MailboxIndexCache:
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes, self._bytes = max_bytes, 0
-        self._by_key: WeakValueDictionary[tuple[str, str, str, int], MailboxIndex] = (
+        self._by_key: WeakValueDictionary[tuple[str, str, str, int, bool], MailboxIndex] = (
             WeakValueDictionary()
         )
         self._sizes: OrderedDict[MailboxIndex, int] = OrderedDict()
 
     def get_or_create(
-        self, account: str, mailbox: mailbox_pb2.Mailbox, incarnation: str = ""
+        self,
+        account: str,
+        mailbox: mailbox_pb2.Mailbox,
+        incarnation: str = "",
+        is_shared: bool = False,
     ) -> MailboxIndex:
-        """Return the index that all connections to this incarnation of the account share."""
-        key = account, incarnation, mailbox.id, mailbox.uid_validity
+        """Return the index that all connections to this incarnation of the account share.
+
+        Grantees have another index than the owner, because they see other object identifiers.
+        """
+        key = account, incarnation, mailbox.id, mailbox.uid_validity, is_shared
         return self._by_key.setdefault(key, MailboxIndex(account, mailbox, self._record_use))
 
     def _record_use(self, index: MailboxIndex) -> None:

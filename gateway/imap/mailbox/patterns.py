@@ -27,6 +27,7 @@ class MailboxPatterns:
     def __init__(self, reference: str, patterns: Sequence[str]) -> None:
         canonical, self.ignored_count = _accept_within_limits(reference, patterns)
         wild = {each for each in canonical if _WILDCARDS.search(each)}
+        self._heads = {_WILDCARDS.split(each, 1)[0] for each in canonical}
         self._exact = canonical - wild
         self._automaton = _PatternAutomaton(wild)
         # INBOX is the only name that is case-insensitive.
@@ -39,6 +40,11 @@ class MailboxPatterns:
             for each in wild
             if (prefix := _INBOX_PREFIX.match(each))
         )
+
+    def may_match_along(self, prefix: str) -> bool:
+        """Return False if no pattern matches a name with this prefix, or a superior of one."""
+        prefix = names.normalize(prefix)
+        return any(prefix.startswith(each) or each.startswith(prefix) for each in self._heads)
 
     def match(self, path: str) -> str | None:
         """Return the normalized name if a pattern matches all of it, and None otherwise."""

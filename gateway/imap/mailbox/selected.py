@@ -11,7 +11,8 @@ from mailraft.client import AsyncClient, Consistency, MessageView, errors
 from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.common.watching import ACCOUNT_DELETED
 from mailraft.gateway.imap.grammar.scanner import STAR, SequenceSet
-from mailraft.gateway.imap.mailbox.indexes import MailboxIndex, MessageChange
+from mailraft.gateway.imap.mailbox.context import AccountContext
+from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache, MessageChange
 from mailraft.gateway.imap.mailbox.recent import MailboxKey
 from mailraft.gateway.imap.message.values import SummaryArguments
 from mailraft.gateway.mailboxes import flags, uids
@@ -22,6 +23,14 @@ from mailraft.wire import limits
 
 KEYWORDS_MAX = 1_000  # A session stops adding keywords to its FLAGS response when it has this many.
 RANGES_MAX = 10_000  # This limits the number of UID ranges in one request to the store.
+# One text covers both causes, because a hidden mailbox must look like a deleted one.
+_ACCESS_LOST = "The selected mailbox was deleted or is no longer shared"
+_ACCESS_ERRORS = (
+    errors.AccountNotFoundError,
+    errors.MailboxNotFoundError,
+    errors.PermissionDeniedError,
+    errors.UidValidityMismatchError,
+)
 
 
 @dataclass(slots=True)
@@ -41,13 +50,24 @@ class SelectedMailbox:
     `modseq` is the point up to which changes were read from the store. Some of them may not have
     been sent yet: an expunged message keeps its sequence number until an EXPUNGE response is
     allowed (`pending_expunges`), and flag changes wait for the end of a FETCH (`pending_flags`).
+
+    This is the only way to the cached index of a mailbox, which answers without the store. The
+    constructor therefore raises NoError unless the store has just reported the right to read.
     """
 
     def __init__(
-        self, account: str, mailbox: mailbox_pb2.Mailbox, index: MailboxIndex, read_only: bool
+        self,
+        owner: AccountContext,
+        mailbox: mailbox_pb2.Mailbox,
+        indexes: MailboxIndexCache,
+        read_only: bool,
     ) -> None:
-        self.account, self.mailbox_id = account, mailbox.id
-        self.index, self.read_only = index, read_only
+        owner.require_rights(mailbox, "r")
+        self.owner, self.account, self.mailbox_id = owner, owner.account, mailbox.id
+        self.rights, self.is_examined = owner.get_rights(mailbox), read_only
+        self.index = indexes.get_or_create(
+            owner.account, mailbox, owner.incarnation, owner.is_shared
+        )
         self.uid_validity, self.uid_next = mailbox.uid_validity, mailbox.uid_next
         self.modseq = mailbox.highest_modseq
         # These keywords have been announced to this client.
@@ -69,6 +89,20 @@ class SelectedMailbox:
         self.reported_modseqs: dict[int, int] = {}
         # The changes of the running command, if they are provably the only ones since `modseq`.
         self.sole_changes: Sequence[MessageChange] = ()
+
+    @property
+    def mail(self) -> AsyncClient:
+        """The client for all requests about this mailbox, which has the rights of the user."""
+        return self.owner.mail
+
+    @property
+    def read_only(self) -> bool:
+        """Whether the session can change nothing in the mailbox (RFC 4314 section 5.2)."""
+        return not any(map(self.may_change, "iestw"))
+
+    def may_change(self, right: str) -> bool:
+        """Return whether the session may make the changes that need the given right."""
+        return not self.is_examined and right in self.rights
 
     @property
     def key(self) -> MailboxKey:
@@ -95,8 +129,26 @@ class SelectedMailbox:
         If they all have the next MODSEQ, nothing else has changed in the mailbox, and the untagged
         updates after the command need no request to the store.
         """
-        if {each.modseq for each in changes} == {self.modseq + 1}:
+        # In a shared mailbox, the store may have dropped flags that the command has sent.
+        if {each.modseq for each in changes} == {self.modseq + 1} and not self.owner.is_shared:
             self.sole_changes = changes
+
+    async def read_rights(self) -> int:
+        """Update the user's rights on a shared mailbox, and return its HIGHESTMODSEQ.
+
+        Raises ByeError if the user may no longer read the mailbox.
+        """
+        await self.owner.refresh_principal()
+        try:
+            mailbox = await self.mail.get_mailbox(
+                self.account, self.mailbox_id, consistency=Consistency.LEASE
+            )
+        except _ACCESS_ERRORS:
+            raise ByeError(_ACCESS_LOST) from None
+        self.rights = self.owner.get_rights(mailbox)
+        if "r" not in self.rights or mailbox.uid_validity != self.uid_validity:
+            raise ByeError(_ACCESS_LOST)
+        return mailbox.highest_modseq
 
     async def read_changes(self, mail: AsyncClient, highest_modseq: int = 0) -> MailboxChanges:
         """Read the changes to the mailbox since the previous call, with a read at the level LEASE.
@@ -117,10 +169,14 @@ class SelectedMailbox:
             raise ByeError(
                 "The change history of the mailbox has expired; select it again"
             ) from None
-        except (errors.MailboxNotFoundError, errors.UidValidityMismatchError):
+        except _ACCESS_ERRORS as error:
+            if self.owner.is_shared:
+                raise ByeError(_ACCESS_LOST) from None
+            if isinstance(error, errors.PermissionDeniedError):
+                raise
+            if isinstance(error, errors.AccountNotFoundError):
+                raise ByeError(ACCOUNT_DELETED) from None
             raise ByeError("The selected mailbox was deleted") from None
-        except errors.AccountNotFoundError:
-            raise ByeError(ACCOUNT_DELETED) from None
         self.drop_superseded_flags()
         changes.own_uids = list(self.reported_modseqs)
         self.reported_modseqs.clear()
@@ -274,6 +330,7 @@ class SelectedMailbox:
                     )
                 for message in page.messages:
                     self.record_exposed_modseq(self.get_membership(message).modseq)
+                self.owner.qualify_ids(page.messages)
                 yield page.messages
                 token = page.next_page_token
                 if not token:

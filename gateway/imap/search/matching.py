@@ -55,12 +55,13 @@ async def find_matches(
     """
     search = _SearchRun(client, selected, key, use_index=within is None)
     matches = await search.run(
-        await _plan(key), selected.uid_map.ranges if within is None else within
+        await _plan(key, has_thread_ids=not selected.owner.is_shared),
+        selected.uid_map.ranges if within is None else within,
     )
     return matches, search.modseqs or {}
 
 
-async def _plan(root: SearchKey) -> _Step:
+async def _plan(root: SearchKey, *, has_thread_ids: bool) -> _Step:
     now_s = int(time.time())
     planned: list[_Step] = []
     async for key in iterate_paced(
@@ -68,6 +69,8 @@ async def _plan(root: SearchKey) -> _Step:
     ):  # Operands come before their operator.
         if key.keys:
             planned.append(_plan_operation(key.name, [planned.pop() for _ in key.keys]))
+        elif key.name == "THREADID" and not has_thread_ids:
+            planned.append(_Operation("NOT", [SearchKey("ALL")], 2))
         else:
             planned.append(filters.translate(key, now_s) or key)
     return planned[0]

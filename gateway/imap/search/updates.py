@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
-from mailraft.client import AsyncClient, MailraftError
+from mailraft.client import MailraftError
 from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.grammar.output import ResponseWriter
 from mailraft.gateway.imap.grammar.scanner import SequenceSet
@@ -38,8 +38,8 @@ class _UpdateContext:
 class SearchUpdates:
     """Holds the update contexts of one connection in its selected mailbox."""
 
-    def __init__(self, client: AsyncClient, out: ResponseWriter) -> None:
-        self._client, self._out = client, out
+    def __init__(self, out: ResponseWriter) -> None:
+        self._out = out
         self._searches: dict[str, _UpdateContext] = {}
 
     @property
@@ -116,7 +116,7 @@ class SearchUpdates:
             if not candidates:
                 continue
             try:
-                matches, _ = await find_matches(self._client, selected, search.key, candidates)
+                matches, _ = await find_matches(selected.mail, selected, search.key, candidates)
                 if search.send_new and (new := uids.intersect(matches, changes.arrived)):
                     await search.send_new(new)
             except MailraftError:

@@ -10,6 +10,7 @@ import pytest
 import imap_gateway
 from imap_client import ImapTestClient, connect_client
 from mailraft.client import AsyncClient
+from shared_mailboxes import SharingUsers, connect_users
 from three_nodes import run_three_nodes
 
 
@@ -46,3 +47,10 @@ async def imap_client(port: int) -> AsyncIterator[ImapTestClient]:
     """Yield an IMAP test client that is logged in as alice."""
     async with connect_client(port) as client:
         yield client
+
+
+@pytest.fixture
+async def users(node: str, port: int) -> AsyncIterator[SharingUsers]:
+    """Yield IMAP test clients for alice, who owns the mailbox Team, and for bob."""
+    async with connect_users(node, port) as connected:
+        yield connected

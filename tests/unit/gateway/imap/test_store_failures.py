@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from mailraft.accounts.retry import write_once
 from mailraft.client import LevelNotMetError, errors
+from mailraft.gateway.imap.mailbox.context import AccountContext
 from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
+from mailraft.gateway.imap.mailbox.recent import RecentTracker
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.mailboxes import uids
 from mailraft.gateway.mailboxes.imap_errors import ByeError, from_store_error
@@ -71,9 +74,8 @@ class FakeChangeClient:
 def make_selected(*ranges: tuple[int, int]) -> SelectedMailbox:
     """Return a selected mailbox in which the client knows the given UID ranges."""
     mailbox = mailbox_pb2.Mailbox(id="F1", uid_validity=1, uid_next=5, highest_modseq=10)
-    selected = SelectedMailbox(
-        "alice", mailbox, MailboxIndexCache(0).get_or_create("alice", mailbox), read_only=False
-    )
+    owner = AccountContext(Mock(), "alice", "", RecentTracker())
+    selected = SelectedMailbox(owner, mailbox, MailboxIndexCache(0), read_only=False)
     selected.uid_map = uids.UidMap(ranges)
     return selected
 

@@ -1,0 +1,105 @@
+"""Maps mailbox names to accounts: `Shared/OWNER/NAME` is the mailbox NAME of OWNER (RFC 2342).
+
+A personal mailbox always keeps its name, so that no grant can divert what a user saves there. A
+user who has a personal mailbox named Shared finds the other owners below `#Shared`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mailraft.accounts.shares.received import SharedAccount, UserShares
+from mailraft.client import AsyncClient
+from mailraft.client.paths import LEVELS_MAX, SEPARATOR
+from mailraft.gateway.imap.mailbox.context import AccountContext
+from mailraft.gateway.imap.sharing.owner import SharedContext
+from mailraft.gateway.mailboxes import lookup, names
+from mailraft.gateway.mailboxes.imap_errors import NoError, create_permission_error
+from mailraft.v1 import common_pb2, mailbox_pb2
+
+ROOTS: Final = (ROOT := "Shared", ALTERNATE_ROOT := "#Shared")
+
+
+def format_prefix(root: str, owner_id: str) -> str:
+    """Return the text before the names of an owner's mailboxes, which ends with the separator."""
+    level = owner_id.replace("^", "^5E").replace(SEPARATOR, "^2F")
+    return f"{root}{SEPARATOR}{level}{SEPARATOR}"
+
+
+class UserNamespaces:
+    """The personal namespace of a logged-in user, and the namespace of the other owners."""
+
+    def __init__(self, client: AsyncClient, personal: AccountContext, shares: UserShares) -> None:
+        self._client, self.personal, self.shares = client, personal, shares
+
+    async def read_root(self) -> str:
+        """Return the first level of the names of shared mailboxes."""
+        return ALTERNATE_ROOT if await self._is_personal(ROOT) else ROOT
+
+    async def locate(self, name: str) -> tuple[AccountContext | None, str]:
+        """Return the account that a name belongs to, and the name within that account.
+
+        The account is None if its owner does not exist or has shared nothing with the user.
+        """
+        if (
+            not name.startswith(ROOTS)
+            or name.count(SEPARATOR) < 2
+            or not await self._is_reserved(name)
+        ):
+            return self.personal, name
+        root, level, path = name.split(SEPARATOR, 2)
+        owner_id = level.replace("^2F", SEPARATOR).replace("^5E", "^")
+        if not names.is_text(name) or not name.startswith(format_prefix(root, owner_id)):
+            return None, path
+        if (share := await self.shares.find_owner(owner_id)) is None:
+            return None, path
+        return self.open(root, share, await self.shares.get_principal()), names.normalize_inbox(
+            path
+        )
+
+    async def locate_new(self, name: str) -> tuple[AccountContext, str]:
+        """Locate a name that CREATE or RENAME is about to use. Raises NoError if it is reserved."""
+        owner, path = await self.locate(name)
+        if owner is not self.personal:
+            names.validate(path)
+        # A personal mailbox with the name of the root would rename all shared mailboxes.
+        elif await self._is_reserved(name) and await self.shares.list_owners():
+            owner = None
+        if owner is None:
+            raise create_permission_error()
+        return owner, path
+
+    async def find(
+        self, name: str, rights: str = "", code: str = "NONEXISTENT"
+    ) -> tuple[AccountContext, mailbox_pb2.Mailbox]:
+        """Return a mailbox on which the user has the given rights, after its account.
+
+        Raises NoError, with the given response code if the mailbox is missing or hidden.
+        """
+        owner, path = await self.locate(name)
+        if owner is None:
+            raise NoError("Mailbox does not exist", code)
+        mailbox = await owner.find(path, code)
+        owner.require_rights(mailbox, rights)
+        return owner, mailbox
+
+    def open(
+        self, root: str, share: SharedAccount, principal: common_pb2.Principal
+    ) -> SharedContext:
+        """Return the context for the mailboxes of another owner."""
+        prefix, recent = format_prefix(root, share.owner_id), self.personal.recent
+        return SharedContext(
+            self._client, share, recent, user=self.shares, principal=principal, prefix=prefix
+        )
+
+    async def _is_reserved(self, name: str) -> bool:
+        root = name.partition(SEPARATOR)[0]
+        if root not in ROOTS or await self._is_personal(name):
+            return False
+        return root == ROOT or await self._is_personal(ROOT)
+
+    async def _is_personal(self, name: str) -> bool:
+        """Return whether the user owns a mailbox with this name, or with that of a superior."""
+        # A shared name can have more levels than any personal one.
+        name = SEPARATOR.join(name.split(SEPARATOR, LEVELS_MAX)[:LEVELS_MAX])
+        return await lookup.find_along_path(self.personal.mail, self.personal.account, name) != []
