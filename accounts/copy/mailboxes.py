@@ -10,12 +10,14 @@ import itertools
 from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.target import CopyTarget
 from mailraft.accounts.documents import Operation
 from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.shares.private_mailboxes import create_private_mailbox
 from mailraft.client import MailboxRole
 from mailraft.client.calls import INBOX_ID
 from mailraft.client.paths import split_paths
@@ -236,6 +238,8 @@ class MailboxPlanner:
 async def apply_plan(target: CopyTarget, plan: MailboxPlan, current: Sequence[Mailbox]) -> None:
     """Apply a plan, except for removing surplus mailboxes, and add the new ids to `plan.ids`."""
     client, copies = target.client, {each.id: each for each in current}
+    # Only a mirror is fenced, and it receives its grants when its mailboxes are complete.
+    create = client.create_mailbox if target.is_fenced else partial(create_private_mailbox, client)
     for copy_id, name in plan.displace.items():
         await target.write(client.update_mailbox, copy_id, name=name, parent_id="")
     for copy_id in plan.clear_roles:
@@ -254,7 +258,7 @@ async def apply_plan(target: CopyTarget, plan: MailboxPlan, current: Sequence[Ma
                 changes["role"] = None if copy.id == INBOX_ID else role
         else:
             copy = await target.write(
-                client.create_mailbox, original.name, parent_id=parent_id, role=role, **changes
+                create, original.name, parent_id=parent_id, role=role, **changes
             )
             plan.ids[original.id], changes = copy.id, {}
         if original.retention != copy.retention:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Self
 
 from mailraft.accounts.copy.handover import finish_handover
@@ -58,6 +58,11 @@ class AccountMirror:
     def messages(self) -> int:
         """The number of messages that the source had at the last catch-up."""
         return self._reconciler.index.count_originals()
+
+    @property
+    def mailbox_ids(self) -> Mapping[str, str]:
+        """The id of the copy of each mailbox that the source had at the last catch-up."""
+        return self._reconciler.mailbox_ids
 
     @property
     def queued_mails(self) -> int:

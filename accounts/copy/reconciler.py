@@ -73,7 +73,7 @@ class Reconciler:
         self._messages = MessageWriter(
             source, target, self.index, self._journal, policy, self.result, on_appended
         )
-        self._mailbox_ids: dict[str, str] = {}
+        self.mailbox_ids: dict[str, str] = {}  # The id of the copy for each original.
         self._state = ""  # The state of the source at the last pass, if that was completed.
         # A restore removes nothing that was added to its target after this MODSEQ.
         self._start_modseq: int | None = None
@@ -137,12 +137,12 @@ class Reconciler:
             self._messages.start_over()
             await self._match_messages(scan, current, plan)
         elif any(
-            plan.ids.get(each.id) != self._mailbox_ids[each.id]
+            plan.ids.get(each.id) != self.mailbox_ids[each.id]
             for each in scan.mailboxes
-            if each.id in self._mailbox_ids
+            if each.id in self.mailbox_ids
         ):
             raise errors.MailboxNotFoundError("a mailbox was deleted during the copy")
-        self._mailbox_ids = plan.ids
+        self.mailbox_ids = plan.ids
         await mailboxes.apply_plan(self._target, plan, current)
         self.result.mailboxes += len(plan.write)
         # Mail that arrives during a long copy must be filtered, and its scripts need the mailboxes.
@@ -162,7 +162,7 @@ class Reconciler:
             self._target.account_id, consistency=Consistency.LINEARIZABLE
         )
         planner = MailboxPlanner(scan.mailboxes, current, self._policy)
-        plan = planner.plan(self._mailbox_ids, self._start_modseq)
+        plan = planner.plan(self.mailbox_ids, self._start_modseq)
         for note in plan.notes:
             self.result.add_note(note)
         return current, plan

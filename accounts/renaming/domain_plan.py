@@ -9,6 +9,7 @@ from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.rename_intents import get_domain_intent_name, parse_domain_intent
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.renaming.intents import UnfinishedRenameError, get_domain
+from mailraft.accounts.shares.names import is_anyone_account
 from mailraft.common.errors import ClusterError, ExitCode, SettingsError
 from mailraft.wire import limits
 from mailraft.wire.addresses import fold
@@ -45,8 +46,11 @@ class DomainPlan:
             if each.name in intent_names
             or {old, new}.intersection(parse_domain_intent(each.name, each.targets) or ())
         ]
+        # Each renamed owner writes its own pointer for `anyone` in the new domain.
         self.entries = [
-            each for each in entries if not parse_domain_intent(each.name, each.targets)
+            each
+            for each in entries
+            if not parse_domain_intent(each.name, each.targets) and not is_anyone_account(each.name)
         ]
         self._by_name = {fold(each.name): each for each in self.entries}
         moving = [each for each in self.entries if self.is_moving(each)]

@@ -227,7 +227,9 @@ class _DomainRename:
         """Create the copies of all accounts and aliases, and return the renames of the accounts."""
         client = self._client
         renames = [
-            AccountRename(client, name, plan.rename(name), self._bar, self._operator)
+            AccountRename(
+                client, name, plan.rename(name), self._bar, self._operator, is_domain_rename=True
+            )
             for name in (*plan.accounts, *plan.unreleased_accounts)
         ]
         # A rename whose copy exists is taken over when its turn comes.

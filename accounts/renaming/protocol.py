@@ -34,7 +34,9 @@ from mailraft.accounts.renaming.intents import (
     read_account,
     read_targets,
 )
+from mailraft.accounts.renaming.rights import copy_grants, transfer_rights
 from mailraft.accounts.renaming.settings import copy_settings
+from mailraft.accounts.shares.names import is_group_account
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.progress import ProgressBar
 from mailraft.v1 import account_pb2
@@ -63,6 +65,7 @@ class AccountRename:
 
     `operator` is a client that may export passwords. `plan_aliases` returns the changes that point
     the aliases at the new account. It is called before and after the commit point.
+    With `is_domain_rename`, the rights of `anyone` are kept although the domain changes.
     """
 
     def __init__(
@@ -73,7 +76,10 @@ class AccountRename:
         bar: ProgressBar | None = None,
         operator: AsyncClient | None = None,
         plan_aliases: AliasPlanner = plan_no_aliases,
+        *,
+        is_domain_rename: bool = False,
     ) -> None:
+        self._is_domain_rename = is_domain_rename
         self._client, self.old, self.new, self._bar = client, old, new, bar
         self._operator, self._plan_aliases = operator or client, plan_aliases
         self._mark = SourceMark(new, run_id=secrets.token_hex(8))
@@ -158,6 +164,8 @@ class AccountRename:
     async def _inspect(self) -> tuple[account_pb2.Account | None, account_pb2.Account | None]:
         """Return the old account and its copy. The first is None after the commit point."""
         old, new = self.old, self.new
+        if is_group_account(old) != is_group_account(new):
+            raise RenameConflictError("a user cannot become a group, nor a group a user")
         try:
             source = await self._client.get_account(old, consistency=Consistency.LINEARIZABLE)
         except errors.AccountNotFoundError as error:
@@ -293,7 +301,7 @@ class AccountRename:
                 await self._freeze(0)
                 return False
             await mirror.transfer_lessons()
-            await self._copy_settings()
+            await self._copy_settings(mirror)
             await mirror.schedule_fallback()
             try:
                 await self._replace_with_alias(self.old, self.new, state)
@@ -339,7 +347,7 @@ class AccountRename:
             )
         return source
 
-    async def _copy_settings(self) -> None:
+    async def _copy_settings(self, mirror: AccountMirror) -> None:
         for _ in range(CATCH_UP_ROUNDS_MAX):
             state = await read_state(self._client, self.new)
             copy = await self._client.get_account(self.new, consistency=Consistency.LINEARIZABLE)
@@ -348,7 +356,16 @@ class AccountRename:
                 raise errors.AccountNotFoundError("the copy was deleted")
             source = await self._read_source()
             with contextlib.suppress(errors.StateMismatchError):
+                notes = await copy_grants(
+                    self._client,
+                    source,
+                    copy,
+                    mirror.mailbox_ids,
+                    state,
+                    is_domain_rename=self._is_domain_rename,
+                )
                 await copy_settings(self._client, self._operator, source, copy, state)
+                self.notes += [each for each in notes if each not in self.notes]
                 return
         raise self._make_busy_error()
 
@@ -382,6 +399,7 @@ class AccountRename:
         # This includes forwarding addresses of the account that name the account itself.
         await self._update_aliases()
         account = await self._release(new)
+        keep_old_address &= not is_group_account(old)  # A group has no address.
         if not keep_old_address and await read_targets(self._client, old) == [new]:
             await self._client.delete_alias(old)
         return account.usage.messages
@@ -404,6 +422,7 @@ class AccountRename:
                 await finish_handover(client, name)
             if mark.is_complete and self._level >= feature_levels.DOCUMENTS:
                 await record_former_name(client, name, mark.old)
+                await transfer_rights(self._client, account, mark)
             with contextlib.suppress(errors.EtagMismatchError):
                 await self._set_marks(account, {})
                 return account

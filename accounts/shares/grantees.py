@@ -20,7 +20,12 @@ from mailraft.wire.addresses import fold, has_control_characters
 
 
 async def find_grantee_account(
-    client: AsyncClient, named: common_pb2.Grantee, owner_id: str, domains: Sequence[str]
+    client: AsyncClient,
+    named: common_pb2.Grantee,
+    owner_id: str,
+    domains: Sequence[str],
+    *,
+    follow_aliases: bool = True,
 ) -> account_pb2.Account | None:
     """Return the account of the user or group that an owner means by a name, or None.
 
@@ -29,12 +34,17 @@ async def find_grantee_account(
     if not is_valid_name(named.name):
         return None
     domain = "" if "@" in named.name else get_domain(owner_id)
-    for name in [f"{named.name}@{domain}", named.name] if domain else [named.name]:
+    candidates = [f"{named.name}@{domain}", named.name] if domain else [named.name]
+    if domains and not domain and "@" not in named.name:
+        candidates.append(f"{named.name}@{domains[0]}")
+    for name in candidates:
         try:
             if named.kind == common_pb2.GRANTEE_KIND_GROUP:
                 account = await read_group(client, name)
                 if account is None and domains and canonicalize(name, domains) != fold(name):
                     account = await read_group(client, canonicalize(name, domains))
+            elif not follow_aliases:
+                account = await find_named_account(client, name, domains)
             else:
                 account_id = await AddressResolver(client, domains).find_login_account(name)
                 account = await read_account(client, account_id) if account_id else None
@@ -42,6 +52,17 @@ async def find_grantee_account(
             continue
         if account is not None:
             return account
+    return None
+
+
+async def find_named_account(
+    client: AsyncClient, name: str, domains: Sequence[str]
+) -> account_pb2.Account | None:
+    """Return the account that has a name or an address without the help of an alias, or None."""
+    resolver = AddressResolver(client, domains)
+    for each in dict.fromkeys([name, canonicalize(name, domains) if domains else name]):
+        if (entry := await resolver.find_name(each)) and entry.is_account:
+            return await read_account(client, entry.name)
     return None
 
 

@@ -6,6 +6,7 @@ same reason, a pointer without a grant is removed only when it is a day old.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -19,6 +20,7 @@ from mailraft.accounts.shares.names import format_identifier, get_holder_id
 from mailraft.accounts.shares.records import (
     SharePointer,
     ShareRecords,
+    ShareView,
     locate_pointer,
     locate_view,
     read_records,
@@ -100,6 +102,20 @@ async def remove_if_unused(client: AsyncClient, pointer: SharePointer) -> bool:
     except errors.EtagMismatchError:  # A new grant has renewed it.
         return False
     return True
+
+
+async def remove_unused_views(
+    client: AsyncClient, holder_id: str, views: Mapping[str, ShareView]
+) -> None:
+    """Remove the old views among those to whose owners no pointer leads. Failures are ignored."""
+    changes = [
+        DeleteDocument(locate_view(owner_id), if_etag=view.etag)
+        for owner_id, view in views.items()
+        if 0 < view.modified_time_ms <= now_ms() - UNUSED_AGE_MIN_MS
+    ]
+    if changes:
+        with suppress(errors.MailraftError):
+            await client.write_documents(holder_id, changes[:OWNERS_MAX], deadline_s=1.0)
 
 
 async def follow_renames(client: AsyncClient, name: str) -> account_pb2.Account | None:

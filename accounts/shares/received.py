@@ -16,7 +16,11 @@ from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.grants import AccessList
 from mailraft.accounts.shares.groups import is_member
-from mailraft.accounts.shares.pointers import CONCURRENT_ACCOUNTS_MAX, remove_if_unused
+from mailraft.accounts.shares.pointers import (
+    CONCURRENT_ACCOUNTS_MAX,
+    remove_if_unused,
+    remove_unused_views,
+)
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.shares.records import SharePointer, ShareView, locate_view, read_records
 from mailraft.client import AsyncClient, Consistency, errors
@@ -210,6 +214,8 @@ class UserShares:
             if view.names:
                 owners.setdefault(owner_id, SharedAccount(owner_id, view.incarnation, view))
         owners.pop(self._user.account_id, None)
+        if None not in lists and (unused := {k: v for k, v in views.items() if k not in owners}):
+            await remove_unused_views(self._own_client, self._user.account_id, unused)
         return owners, None not in lists
 
     async def _list_group_pointers(self, group: SharePointer) -> list[SharePointer] | None:

@@ -39,6 +39,7 @@ class ShareView:
     names: list[str] = field(default_factory=list)
     unsubscribed: set[str] = field(default_factory=set)
     etag: str | None = None
+    modified_time_ms: int = 0
 
     @classmethod
     def parse(cls, document: Document) -> Self:
@@ -46,7 +47,13 @@ class ShareView:
         try:
             values = json.loads(document.content)
             names, unsubscribed = map(str, values["names"]), map(str, values["unsubscribed"])
-            return cls(str(values["incarnation"]), list(names), set(unsubscribed), document.etag)
+            return cls(
+                str(values["incarnation"]),
+                list(names),
+                set(unsubscribed),
+                document.etag,
+                document.modified_time_ms,
+            )
         except (ValueError, KeyError, TypeError):
             return cls(etag=document.etag)
 

@@ -7,12 +7,10 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from mailraft.accounts.addresses.directory import canonicalize
-from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.management import list_accounts
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.errors import UnknownGranteeError
-from mailraft.accounts.shares.grantees import filter_current
+from mailraft.accounts.shares.grantees import filter_current, find_named_account
 from mailraft.accounts.shares.grants import resolve_grantee
 from mailraft.accounts.shares.groups import list_members
 from mailraft.accounts.shares.pointers import CONCURRENT_ACCOUNTS_MAX
@@ -43,12 +41,9 @@ async def get_named_account(
 
     Aliases are not followed, so that sharing `info` cannot open the mail of the alias's target.
     """
-    entry = await AddressResolver(client, domains).find_name(name)
-    if entry is None and domains:
-        entry = await AddressResolver(client, domains).find_name(canonicalize(name, domains))
-    if entry is None or not entry.is_account:
-        raise errors.AccountNotFoundError(f"there is no account {name}")
-    return await client.get_account(entry.name, consistency=Consistency.LINEARIZABLE)
+    if account := await find_named_account(client, name, domains):
+        return account
+    raise errors.AccountNotFoundError(f"there is no account {name}")
 
 
 async def describe_grants(

@@ -5,15 +5,15 @@ from __future__ import annotations
 from mailraft.accounts.shares.grantees import filter_current
 from mailraft.accounts.shares.groups import list_members
 from mailraft.client import AsyncClient, Consistency, errors
-from mailraft.client.calls import INBOX_ID
 from mailraft.v1 import common_pb2
 
 
 async def list_delegated_senders(client: AsyncClient, owner_id: str) -> set[str]:
     """Return the ids of the accounts that have send-as in an account, directly or by a group."""
     try:
-        # Naming a mailbox leaves out the grants of all others, but not those of the whole account.
-        grants = await client.list_rights(owner_id, INBOX_ID, consistency=Consistency.LEASE)
+        grants = await client.list_rights(
+            owner_id, account_wide_only=True, consistency=Consistency.LEASE
+        )
     except (errors.AccountNotFoundError, errors.UnimplementedError):
         return set()  # Only a login back end knows the user, or the router is older than 0.6.0.
     senders = set()

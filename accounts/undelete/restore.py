@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
+from mailraft.accounts.shares.private_mailboxes import create_private_mailbox
 from mailraft.accounts.undelete.plan import PlannedMessage, UndeletePlan
 from mailraft.accounts.undelete.tree import MailboxPath, RecoverableTree
 from mailraft.client import AsyncClient, MailboxRole
@@ -82,7 +83,8 @@ async def _create_mailbox(
     properties: mailbox_pb2.Mailbox,
 ) -> str:
     async def create(role: MailboxRole) -> mailbox_pb2.Mailbox:
-        return await client.create_mailbox(
+        return await create_private_mailbox(
+            client,
             account_id,
             path[-1],
             parent_id=parent_id,

@@ -6,7 +6,7 @@ unchanged messages keep their UIDs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
@@ -56,9 +56,11 @@ async def write_account(
     start_state: str = "",
     dry_run: bool = False,
     on_progress: Callable[[int], None] = lambda _: None,
+    on_mailboxes: Callable[[Mapping[str, str]], None] = lambda _: None,
 ) -> AccountRestoreResult:
     """Restore a source into an existing account. `on_progress` receives numbers of bytes.
 
+    `on_mailboxes` receives the id of the copy for each mailbox of the source.
     Whatever was added to the account after `start_state` is kept. Raises ColdMoveError,
     DamagedBackupError or MailraftError.
     """
@@ -90,6 +92,7 @@ async def write_account(
             result.preview = preview_mailboxes(source, reconciler.index)
         else:
             await reconciler.catch_up()
+            on_mailboxes(reconciler.mailbox_ids)
     return result
 
 

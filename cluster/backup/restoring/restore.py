@@ -37,6 +37,7 @@ from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
 from mailraft.cluster.backup.restoring.logins import restore_logins
 from mailraft.cluster.backup.restoring.names import SavedNames
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
+from mailraft.cluster.backup.restoring.rights import SavedRights, describe_omitted_rights
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
@@ -178,6 +179,8 @@ async def restore_account(
             dry_run=dry_run,
             on_progress=on_progress,
         )
+        if result.mailboxes or not same:
+            notes += await call_store(store, describe_omitted_rights, snapshot)
         return replace(result, notes=[*result.notes, *notes])
 
 
@@ -206,7 +209,7 @@ async def restore_cluster(
         await target.nodes.check_restore_support()
     if cold_pack_bytes:
         target = replace(target, cold=ColdMessageMover(PackClient(target.nodes), cold_pack_bytes))
-    totals, names = ClusterRestoreResult(), SavedNames()
+    totals, names, rights = ClusterRestoreResult(), SavedNames(), SavedRights()
     policy = CopyPolicy(operation=Operation.RESTORE, keep=True, stay_deleted=True, requeue=requeue)
     await call_store(store, _check_has_backup, store, cluster_id)
     # Only the replay shows which shards existed at that time, and which slots each of them owned.
@@ -225,7 +228,7 @@ async def restore_cluster(
             shard.assigned = shard.collect_slots() & remaining
             remaining.difference_update(shard.assigned)
             await _restore_shard(
-                target, shard, policy, totals, dry_run=dry_run, on_progress=on_progress
+                target, shard, policy, totals, rights, dry_run=dry_run, on_progress=on_progress
             )
             if target.cold is not None:
                 await target.cold.flush()
@@ -235,6 +238,7 @@ async def restore_cluster(
             totals.clock_ms = max(totals.clock_ms, shard.clock_ms)
     if not dry_run:
         totals.notes += await names.restore(target.client)
+        totals.failed += await rights.restore(target.client)
     return totals
 
 
@@ -271,6 +275,7 @@ async def _restore_shard(
     shard: RestoredShard,
     policy: CopyPolicy,
     totals: ClusterRestoreResult,
+    rights: SavedRights,
     *,
     dry_run: bool,
     on_progress: ProgressCallback,
@@ -285,6 +290,7 @@ async def _restore_shard(
                     target,
                     BackupSnapshotSource(snapshot),
                     policy,
+                    rights,
                     dry_run=dry_run,
                     on_progress=on_progress,
                 ),
@@ -306,6 +312,7 @@ async def _restore_one(
     target: RestoreTarget,
     source: BackupSnapshotSource,
     policy: CopyPolicy,
+    rights: SavedRights,
     *,
     dry_run: bool,
     on_progress: ProgressCallback,
@@ -315,8 +322,16 @@ async def _restore_one(
         return await preview_new_account(source, name, policy, with_subjects=False)
     account = await _find_account(target.client, name)
     account = account or await _create(target, snapshot, name, above_earlier=True)
+    rights.add_account(snapshot, account)
     notes = await restore_logins(target.client, snapshot.shard, name)
-    result = await write_account(target, source, account, policy, on_progress=on_progress)
+    result = await write_account(
+        target,
+        source,
+        account,
+        policy,
+        on_progress=on_progress,
+        on_mailboxes=partial(rights.add_grants, snapshot, account),
+    )
     return replace(result, notes=[*result.notes, *notes])
 
 

@@ -1,0 +1,95 @@
+"""Tests that rights follow renames, and that no rename undoes a revocation."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from mailraft.accounts.renaming import domains, protocol
+from mailraft.accounts.renaming.account import AccountRename
+from mailraft.accounts.renaming.intents import read_account
+from mailraft.accounts.shares.senders import list_delegated_senders
+from renamed_site import KilledError, run_intercepted, run_until_killed
+from sharing_steps import create_accounts, create_group, list_visible, open_acl, open_shares, share
+
+ANN, BOB, CAT = "ann@old.test", "bob@old.test", "cat@old.test"
+
+
+async def test_a_renamed_owner_keeps_its_grants(client):
+    """A private child stays private, subscriptions stay, and `anyone` stays in its domain."""
+    await client.delete_mailbox(ANN, (await client.create_mailbox(ANN, "Gap")).id)
+    parent = await client.create_mailbox(ANN, "Work")
+    await client.create_mailbox(ANN, "Private", parent_id=parent.id)
+    await share(client, ANN, "bob", path="Work")
+    await share(client, ANN, "anyone")
+    session = await open_shares(client, BOB)
+    await session.set_subscribed(await session.find_owner(ANN), "Work", False)
+    await client.create_account("eve@new.test")
+    rename = AccountRename(client, ANN, "amy@new.test")
+    await rename.run()
+    assert await list_visible(client, BOB) == {"amy@new.test/Work": "lr"}
+    assert not (await session.find_owner("amy@new.test")).is_subscribed("Work")
+    assert await list_visible(client, "eve@new.test") == {}
+    assert "anyone" in rename.notes[0]
+
+
+async def test_a_domain_rename_moves_owners_grantees_and_groups(client, monkeypatch):
+    """They are renamed concurrently, and each of the users shares with another."""
+    monkeypatch.setattr(domains, "DOMAIN_INTENT_MAX_AGE_S", 0)
+    await create_group(client, "sales@old.test", "bob", "cat")
+    await share(client, ANN, "$sales", path="", send_as=True)
+    await share(client, BOB, "ann", "lrs")
+    await share(client, CAT, "anyone", "l")
+    await domains.rename_domain(client, "old.test", "new.test", drop_old_addresses=True)
+    public = {"cat@new.test/INBOX": "l"}
+    assert await list_visible(client, "ann@new.test") == {"bob@new.test/INBOX": "lrs"} | public
+    assert await list_visible(client, "bob@new.test") == {"ann@new.test/INBOX": "lr"} | public
+    assert await list_delegated_senders(client, "ann@new.test") == {"bob@new.test", "cat@new.test"}
+
+
+async def test_a_revocation_wins_against_the_renewal_of_a_grant(client):
+    """The grant is revoked under the new name, after the rename has read it."""
+    await share(client, ANN, "bob")
+
+    async def revoke(request):
+        if type(request).__name__ == "SetRightsRequest":
+            assert await (await open_acl(client, ANN)).revoke("rob")
+
+    await run_intercepted(AccountRename(client, BOB, "rob@old.test").run(), revoke)
+    assert await client.list_rights(ANN) == []
+
+
+async def test_an_owner_completes_the_interrupted_rename_of_its_grantee(client):
+    """The grantee could not find an owner whose old address is dropped."""
+    await share(client, ANN, "bob")
+
+    async def kill(request):
+        if type(request).__name__ == "SetRightsRequest":
+            raise KilledError
+
+    with pytest.raises(KilledError):
+        await run_intercepted(AccountRename(client, BOB, "rob@old.test").run(), kill)
+    await AccountRename(client, ANN, "amy@old.test").run(keep_old_address=False)
+    await AccountRename(client, BOB, "rob@old.test").run()
+    assert await list_visible(client, "rob@old.test") == {"amy@old.test/INBOX": "lr"}
+
+
+@pytest.mark.slow
+async def test_a_killed_rename_resumes_with_the_current_rights(client, monkeypatch):
+    """After a kill at each write, one grant is revoked, and the others survive."""
+    monkeypatch.setattr(protocol, "FREEZE_MS", 1)
+    for writes in itertools.count():
+        old, new, kept, revoked = (f"{each}{writes}" for each in ("old", "new", "kept", "revoked"))
+        await create_accounts(client, old, kept, revoked)
+        for owner, grantee in ((old, kept), (old, revoked), (kept, old)):
+            await share(client, owner, grantee)
+        is_finished = await run_until_killed(AccountRename(client, old, new).run(), writes)
+        await share(client, old if await read_account(client, old) else new, revoked, "")
+        assert await list_visible(client, revoked) == {}
+        await AccountRename(client, old, new).run()
+        assert await list_visible(client, revoked) == {}
+        assert await list_visible(client, kept) == {f"{new}/INBOX": "lr"}
+        assert await list_visible(client, new) == {f"{kept}/INBOX": "lr"}
+        if is_finished:
+            break
