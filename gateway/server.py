@@ -12,6 +12,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.accounts.queue.entries import MOVE_KIND
+from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.identity import create_resolver
@@ -108,6 +109,7 @@ class GatewayOptions:
     quota_grace: QuotaGrace = NO_GRACE
     imap_options: ImapOptions | None = None
     managesieve_options: ManageSieveOptions | None = None
+    share_across_domains: bool = False
 
     def get_imap_options(self) -> ImapOptions:
         """Return the options of IMAP. Raises ValueError if they are given in both ways."""
@@ -214,6 +216,7 @@ class Gateway:
             lessons=lessons,
             sessions=self._sessions,
             watching=self._session_control.watching,
+            sharing=SharingPolicy(options.domains, options.share_across_domains),
         )
         warnings = QuotaWarnings(
             self._client,
@@ -270,6 +273,7 @@ class Gateway:
         }
         bound_addresses = await self._listeners.open(listeners)
         self._session_control.start([address for address, _ in listeners.values()], options.domains)
+        self._session_control.sweep_groups(logins.groups)
         self._queue.start()
         return bound_addresses
 

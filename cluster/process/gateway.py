@@ -85,6 +85,7 @@ class GatewayProcess:
             pop3=settings.build_pop3_options(),
             name=settings.name,
             domains=settings.domains,
+            share_across_domains=settings.share_across_domains,
             recipient_delimiter=RecipientDelimiter(settings.recipient_delimiter),
             lmtp=settings.lmtp_address,
             postfix_maps=settings.postfix_maps_address,

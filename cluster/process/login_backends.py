@@ -40,6 +40,7 @@ def _build_hook(settings: GatewaySettings) -> Authenticator:
         tls=_load_authorities("hook.ca_file", hook.ca_file),
         timeout_s=hook.timeout_s,
         knows_recipients=hook.recipients,
+        knows_groups=hook.groups,
     )
 
 
@@ -67,6 +68,8 @@ def _build_ldap(settings: GatewaySettings) -> Authenticator:
         ca_file=str(ca_file) if uses_tls else "",
         timeout_s=ldap.timeout_s,
         workers=ldap.workers,
+        group_base_dn=ldap.group_base_dn,
+        group_filter=ldap.group_filter,
     )
     return LdapAuthenticator(options)
 

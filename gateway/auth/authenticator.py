@@ -51,6 +51,13 @@ class Accepted(NamedTuple):
     password_name: str | None = None
 
 
+class UserGroups(NamedTuple):
+    """The names of a user's groups. `name` is the name that `authenticate` returns for the user."""
+
+    name: str
+    groups: Sequence[str]
+
+
 class Refusal(enum.Enum):
     """The verdict that the credentials are not valid. The next back end is then asked."""
 
@@ -73,6 +80,7 @@ class Authenticator(ABC):
     timeout_s = 5.0  # A call is cancelled after this time.
     knows_recipients = False  # Whether find_recipients is called.
     knows_login_names = False  # Whether find_login_name and list_addresses are called.
+    knows_groups = False  # Whether list_groups is called.
     names_users_by_address = False  # Whether the name of each user is that user's own address.
     # A token back end can name its `scope` and `openid-configuration` (RFC 7628 section 3.2.2).
     error_challenge_fields: Mapping[str, str] = MappingProxyType({})
@@ -103,6 +111,13 @@ class Authenticator(ABC):
 
     async def list_addresses(self, name: str) -> Sequence[str] | None:
         """Return the addresses of the user with this name, or None if there is no such user.
+
+        Raises BackendUnavailableError.
+        """
+        return None
+
+    async def list_groups(self, name: str) -> UserGroups | None:
+        """Return the groups of the user with this name, or None if there is no such user.
 
         Raises BackendUnavailableError.
         """

@@ -16,6 +16,7 @@ from mailraft.gateway.auth.authenticator import (
     Authenticator,
     BackendUnavailableError,
     Refusal,
+    UserGroups,
 )
 
 RESPONSE_MAX_BYTES: Final = 16 * 1024
@@ -37,9 +38,11 @@ class HookAuthenticator(Authenticator):
         tls: ssl.SSLContext | None = None,
         timeout_s: float = Authenticator.timeout_s,
         knows_recipients: bool = True,
+        knows_groups: bool = False,
     ) -> None:
         self._url, self._secret, self._tls = url, secret, tls
         self.timeout_s, self.knows_recipients = timeout_s, knows_recipients
+        self.knows_groups = knows_groups
         self._session: aiohttp.ClientSession | None = None
 
     async def authenticate(self, request: AuthenticationRequest) -> Accepted | Refusal:
@@ -57,6 +60,16 @@ class HookAuthenticator(Authenticator):
         """Ask the hook which user has an address."""
         verdict = _parse_verdict(await self._request(operation="find_recipient", address=address))
         return verdict.name if isinstance(verdict, Accepted) else None
+
+    async def list_groups(self, name: str) -> UserGroups | None:
+        """Ask the hook for the groups of a user."""
+        response = await self._request(operation="list_groups", user=name)
+        verdict, groups = _parse_verdict(response), response.get("groups")
+        if not isinstance(verdict, Accepted):
+            return None
+        if not isinstance(groups, list) or not all(isinstance(each, str) for each in groups):
+            raise BackendUnavailableError('"groups" is not a list of strings')
+        return UserGroups(verdict.name, groups)
 
     async def check(self) -> None:
         """Test that the hook is reachable and accepts the shared secret."""

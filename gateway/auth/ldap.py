@@ -13,6 +13,7 @@ from mailraft.gateway.auth.authenticator import (
     Authenticator,
     BackendUnavailableError,
     Refusal,
+    UserGroups,
 )
 from mailraft.gateway.auth.ldap_pool import LdapWorkerPool
 from mailraft.gateway.auth.ldap_worker import LdapOptions, LdapRequest, LdapResponse
@@ -26,13 +27,13 @@ _SPECIAL_CHARACTER = re.compile(r"[\\*()\x00]")
 _CHECK_ADDRESS: Final = "mailraft-check@check.invalid"
 
 
-def expand_filter(template: str, name: str) -> str:
+def expand_filter(template: str, name: str, dn: str | None = None) -> str:
     """Replace Dovecot's variables %u, %n and %d in a filter with the escaped name (RFC 4515).
 
-    Raises ValueError if the template has another variable.
+    %D stands for `dn`, if that is given. Raises ValueError if the template has another variable.
     """
     local_part, domain = MailAddress.parse(name)
-    values = {"u": name, "n": local_part, "d": domain, "%": "%"}
+    values = {"u": name, "n": local_part, "d": domain, "%": "%"} | ({"D": dn} if dn else {})
 
     def substitute(variable: re.Match[str]) -> str:
         if variable[1] not in values:
@@ -56,6 +57,7 @@ class LdapAuthenticator(Authenticator):
         self._current_url = options.urls[0]
         self.timeout_s = (options.timeout_s + WORKER_START_S) * len(options.urls)
         self.knows_recipients = bool(options.recipient_filter)
+        self.knows_groups = bool(options.group_base_dn)
         self.names_users_by_address = options.name_attribute.lower() == "mail"
 
     async def authenticate(self, request: AuthenticationRequest) -> Accepted | Refusal:
@@ -85,13 +87,25 @@ class LdapAuthenticator(Authenticator):
         response = await self._look_up(f"({self._options.name_attribute}=%u)", name)
         return response.addresses if response.status == "found" else None
 
+    async def list_groups(self, name: str) -> UserGroups | None:
+        user = await self._look_up(f"({self._options.name_attribute}=%u)", name)
+        if len(user.names) != 1:
+            return None
+        search_filter = expand_filter(self._options.group_filter, user.names[0], user.dn)
+        response = await self._send(LdapRequest("", search_filter, finds_groups=True))
+        return UserGroups(user.names[0], response.names)
+
     async def check(self) -> None:
         """Search with each filter on every server, so that a failed replica is noticed too."""
         options, failures = self._options, []
+        templates = filter(None, (options.user_filter, options.recipient_filter))
+        requests = [LdapRequest("", expand_filter(each, _CHECK_ADDRESS)) for each in templates]
+        if self.knows_groups:
+            search_filter = expand_filter(options.group_filter, _CHECK_ADDRESS, "cn=check")
+            requests.append(LdapRequest("", search_filter, finds_groups=True))
         async with self._pool.acquire() as worker:
             for url in options.urls:
-                for template in filter(None, (options.user_filter, options.recipient_filter)):
-                    request = LdapRequest(url, expand_filter(template, _CHECK_ADDRESS))
+                for request in (each._replace(url=url) for each in requests):
                     if (response := await worker.send(request)).status == "server_error":
                         failures.append(f"{url}: {response.text}")
                         break
@@ -104,12 +118,16 @@ class LdapAuthenticator(Authenticator):
     async def _look_up(self, template: str, name: str, password: str | None = None) -> LdapResponse:
         if not MailAddress.parse(name).local_part or has_control_characters(name):
             return LdapResponse("unknown")
-        search_filter, urls = expand_filter(template, name), self._options.urls
+        return await self._send(LdapRequest("", expand_filter(template, name), password))
+
+    async def _send(self, request: LdapRequest) -> LdapResponse:
+        """Send a request to the current server, and to the next ones if that fails."""
+        urls = self._options.urls
         failures: list[str] = []
         async with self._pool.acquire() as worker:
             first = urls.index(self._current_url)
             for url in (*urls[first:], *urls[:first]):
-                response = await worker.send(LdapRequest(url, search_filter, password))
+                response = await worker.send(request._replace(url=url))
                 if response.status == "entry_error":
                     raise BackendUnavailableError(response.text)
                 if response.status != "server_error":

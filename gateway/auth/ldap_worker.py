@@ -29,6 +29,8 @@ CONNECTION_IDLE_MAX_S: Final = 60.0
 _REJECTION_CODES: Final = (19, 48, 49, 53)
 # A filter that matches more entries than this is considered to be wrong.
 ENTRIES_MAX: Final = 100
+GROUPS_MAX: Final = 1_000
+_GROUP_NAME_ATTRIBUTE: Final = "cn"
 _ADDRESS_ATTRIBUTE: Final = "mail"
 _BASE_OBJECT, _WHOLE_SUBTREE = 0, 2
 
@@ -48,6 +50,8 @@ class LdapOptions:
     ca_file: str = ""
     timeout_s: float = 5.0
     workers: int = 4
+    group_base_dn: str = ""
+    group_filter: str = ""
 
 
 class LdapRequest(NamedTuple):
@@ -56,6 +60,7 @@ class LdapRequest(NamedTuple):
     url: str
     search_filter: str
     password: str | None = None
+    finds_groups: bool = False  # The search is below `group_base_dn`, and returns group names.
 
 
 class LdapResponse(NamedTuple):
@@ -69,6 +74,7 @@ class LdapResponse(NamedTuple):
     text: str = ""
     names: Sequence[str] = ()
     addresses: Sequence[str] = ()
+    dn: str = ""  # This is the distinguished name of the first entry.
 
 
 class _ServerError(Exception):
@@ -86,7 +92,7 @@ class _Directory:
         import bonsai  # noqa: PLC0415  # It is optional, and only the worker process needs it.
 
         self._bonsai, self._options = bonsai, options
-        names = (options.name_attribute, _ADDRESS_ATTRIBUTE, "objectClass")
+        names = (options.name_attribute, _ADDRESS_ATTRIBUTE, _GROUP_NAME_ATTRIBUTE, "objectClass")
         self._attributes = list({each.lower(): each for each in names}.values())
         _keep_names_verbatim(bonsai.LDAPDN)
         self._connection: Any = None
@@ -94,9 +100,12 @@ class _Directory:
 
     def handle(self, request: LdapRequest) -> LdapResponse:
         try:
-            entries = self._search(request.url, request.search_filter)
+            entries = self._search(request)
             if not entries:
                 return LdapResponse("unknown")
+            if request.finds_groups:
+                groups = [text for e in entries for text in _get_texts(e, _GROUP_NAME_ATTRIBUTE)]
+                return LdapResponse("found", names=groups)
             names = sorted(self._get_user_name(each) for each in entries)
             if request.password is not None:
                 if len(entries) > 1:
@@ -104,19 +113,20 @@ class _Directory:
                 if not self._bind(request.url, str(entries[0].dn), request.password):
                     return LdapResponse("rejected")
             addresses = [text for each in entries for text in _get_texts(each, _ADDRESS_ATTRIBUTE)]
-            return LdapResponse("found", names=names, addresses=addresses)
+            return LdapResponse("found", names=names, addresses=addresses, dn=str(entries[0].dn))
         except _EntryError as error:
             return LdapResponse("entry_error", str(error))
         except _ServerError as error:
             return LdapResponse("server_error", str(error))
 
-    def _search(self, url: str, search_filter: str) -> list[Any]:
+    def _search(self, request: LdapRequest) -> list[Any]:
+        url = request.url
         if url != self._url or time.monotonic() - self._last_used_s > CONNECTION_IDLE_MAX_S:
             self._disconnect()
         self._url, self._last_used_s = url, time.monotonic()
         if self._connection is not None:
             with suppress(_ServerError):  # The server may have closed the connection.
-                return self._search_once(search_filter)
+                return self._search_once(request)
         try:
             self._connection = self._connect(
                 url, self._options.bind_dn, self._options.bind_password
@@ -125,22 +135,25 @@ class _Directory:
             raise _ServerError("it rejects bind_dn or the password in bind_password_file") from None
         except (self._bonsai.LDAPError, ValueError) as error:
             raise _ServerError(self._describe_connection_error(url, error)) from None
-        return self._search_once(search_filter)
+        return self._search_once(request)
 
-    def _search_once(self, search_filter: str) -> list[Any]:
-        base_dn, attributes = self._options.base_dn, self._attributes
+    def _search_once(self, request: LdapRequest) -> list[Any]:
+        setting, base_dn, limit = "base_dn", self._options.base_dn, ENTRIES_MAX
+        if request.finds_groups:
+            setting, base_dn, limit = "group_base_dn", self._options.group_base_dn, GROUPS_MAX
+        search_filter, attributes = request.search_filter, self._attributes
         search = self._connection.search
         try:
             entries = list(
-                search(base_dn, _WHOLE_SUBTREE, search_filter, attributes, sizelimit=ENTRIES_MAX)
+                search(base_dn, _WHOLE_SUBTREE, search_filter, attributes, sizelimit=limit)
             )
             # bonsai reports noSuchObject and referrals as an empty result, which would bounce mail.
             if entries or search(base_dn, _BASE_OBJECT, "(objectClass=*)", ["1.1"]):
                 # A contact of Active Directory is an entry of the address book, not a user.
                 return [e for e in entries if "contact" not in _get_texts(e, "objectClass")]
-            reason = "base_dn does not exist on it, or bind_dn may not read that entry"
+            reason = f"{setting} does not exist on it, or bind_dn may not read that entry"
         except self._bonsai.SizeLimitError:
-            raise _EntryError(f"the filter matches more than {ENTRIES_MAX} entries") from None
+            raise _EntryError(f"the filter matches more than {limit} entries") from None
         except self._bonsai.LDAPError as error:
             # Only the first sentence is libldap's. The rest is the server's, and may name the user.
             reason = f"the search has failed: {str(error).partition('. ')[0]}"

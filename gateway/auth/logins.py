@@ -14,7 +14,8 @@ from typing import Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.client import AsyncClient
+from mailraft.accounts.shares.received import ShareFinder
+from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.auth.accounts import provide_account
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -25,6 +26,7 @@ from mailraft.gateway.auth.authenticator import (
     SecretKind,
 )
 from mailraft.gateway.auth.calls import BackendCalls
+from mailraft.gateway.auth.groups import GroupSynchronizer
 from mailraft.gateway.auth.identity import SUBSTITUTE_DOMAIN, IdentityResolver
 from mailraft.gateway.auth.recipients import BackendUser, ExternalRecipients
 from mailraft.gateway.auth.store import STORE, StoreAuthenticator, read_account
@@ -40,6 +42,9 @@ from mailraft.wire.addresses import (
 )
 
 log = logging.getLogger(__name__)
+
+# Only this server makes its calls with the principal of a delegate, so no other may admit one.
+_DELEGATE_LISTENER = "managesieve"
 
 LoginOutcome = Literal["ok", "wrong", "limited", "denied", "disabled", "unavailable"]
 
@@ -85,7 +90,8 @@ class AuthenticatedUser(NamedTuple):
     The incarnation distinguishes the account from a later account with the same id. `modseq` is the
     account's highest modseq at the time of the login. `password_name` names the password in the
     store that was used, and is None if another back end or a master user's credentials were used.
-    `master` is the master user who has logged in as this user, if any.
+    `master` is the master user who has logged in as this user, if any. With `is_delegated`, it is
+    instead an ordinary user, who may do only what this account has granted.
     """
 
     account_id: str
@@ -93,6 +99,12 @@ class AuthenticatedUser(NamedTuple):
     modseq: int = 0
     password_name: str | None = None
     master: AuthenticatedUser | None = None
+    is_delegated: bool = False
+
+    @property
+    def delegate(self) -> AuthenticatedUser | None:
+        """The user to whose rights the session is limited, or None if it has all rights."""
+        return self.master if self.is_delegated else None
 
 
 class LoginAttempt(NamedTuple):
@@ -188,6 +200,9 @@ class LoginManager:
         domains = [*addresses.domains, *options.recipient_domains]
         recipients = ExternalRecipients(options.external_backends, domains, metrics)
         self._create_identities = partial(IdentityResolver, mail, addresses, recipients)
+        self.groups = GroupSynchronizer(
+            mail, backends, addresses.domains, self._create_identities, metrics
+        )
         self.secret_kinds = frozenset(each.secret_kind for each in backends)
         self.error_challenge_fields: Mapping[str, str] = {
             key: value for each in backends for key, value in each.error_challenge_fields.items()
@@ -204,7 +219,11 @@ class LoginManager:
         """
         progress = _Progress(self._split_master_name(credentials), peer, listener)
         try:
-            user = await self._authorize(progress, await self._authenticate(progress))
+            if listener == _DELEGATE_LISTENER:
+                progress.credentials = await self._split_delegate_name(progress.credentials)
+            user = await self._authenticate(progress)
+            await self.groups.refresh(user.account_id, user.incarnation, progress.user_name)
+            user = await self._authorize(progress, user)
         except AuthenticationError as error:
             self._record_attempt(progress, error.outcome)
             await asyncio.sleep(self._throttle.get_delay_s(get_network(peer)))
@@ -222,6 +241,20 @@ class LoginManager:
         user, _, master = credentials.name.rpartition(self._master_separator)
         if user and self._addresses.canonicalize(master) in self._master_names:
             return replace(credentials, name=master, authorization_id=user)
+        return credentials
+
+    async def _split_delegate_name(self, credentials: LoginCredentials) -> LoginCredentials:
+        """Convert `owner*user` to the two identities of SASL, unless it is a login name itself."""
+        owner, _, user = credentials.name.rpartition(self._master_separator)
+        if (
+            owner
+            and credentials.authorization_id in ("", credentials.name)
+            and await self._addresses.find_login_account(owner)
+            # Without local domains, `info@example.org*alice` is an address of the account `info`.
+            and self._master_separator
+            not in await self._addresses.find_login_account(credentials.name)
+        ):
+            return replace(credentials, name=user, authorization_id=owner)
         return credentials
 
     async def _authenticate(self, progress: _Progress) -> AuthenticatedUser:
@@ -318,10 +351,24 @@ class LoginManager:
         if account_id == own_id:
             return user
         progress.account_id, progress.master_id = account_id, own_id
+        if account_id and not is_master and progress.listener == _DELEGATE_LISTENER:
+            return await self._admit_delegate(user, account_id)
         if not account_id or not is_master:
             raise AuthorizationError
         account = await provide_account(self._client, account_id)
+        await self.groups.refresh(account.account_id, account.incarnation)
         return self._admit(account)._replace(master=user)
+
+    async def _admit_delegate(self, user: AuthenticatedUser, owner_id: str) -> AuthenticatedUser:
+        """Let a user who administers a whole account, such as a team, edit its Sieve scripts."""
+        owner = await read_account(self._client, owner_id)
+        if owner is None or not owner.grants:
+            raise AuthorizationError
+        shares = ShareFinder(self._client).for_user(user.account_id, user.incarnation)
+        view = self._client.for_principal(await shares.get_principal())
+        if "a" not in (await view.get_my_rights(owner_id, consistency=Consistency.LEASE)).rights:
+            raise AuthorizationError
+        return self._admit(owner)._replace(master=user, is_delegated=True)
 
     def _admit(self, account: account_pb2.Account) -> AuthenticatedUser:
         """Return the identity of an account that a login uses, whichever back end verified it."""

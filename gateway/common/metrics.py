@@ -43,8 +43,8 @@ class GatewayMetrics:
         )
         self.login_backend_requests = create_counter(
             "login_backend_requests",
-            "Requests to login back ends by operation (login or recipient) and outcome: accepted, "
-            "rejected, unknown_user or unavailable.",
+            "Requests to login back ends by operation (login, recipient or groups) and outcome: "
+            "accepted, rejected, unknown_user or unavailable.",
             "backend",
             "operation",
             "outcome",

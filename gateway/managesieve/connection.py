@@ -9,11 +9,13 @@ from typing import Final
 
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.accounts.scripts.validation import SCRIPT_MAX_BYTES
+from mailraft.accounts.shares.received import ShareFinder, UserShares
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import AuthenticatedUser
 from mailraft.gateway.managesieve.reader import LINE_MAX_BYTES, Token, read_tokens
 from mailraft.gateway.sessions.connection import CommandConnection
 from mailraft.gateway.sessions.login_state import ProtocolLogins
+from mailraft.v1.common_pb2 import Principal
 
 # The name of a script may be a literal as well.
 LITERALS_MAX_BYTES: Final = SCRIPT_MAX_BYTES + LINE_MAX_BYTES
@@ -47,6 +49,7 @@ class ManageSieveConnection(CommandConnection):
     ) -> None:
         super().__init__(shared.logins, shared.tls, reader, writer)
         self.shared, self.account, self.client = shared, "", shared.client
+        self._delegate_shares: UserShares | None = None
 
     @property
     def scripts(self) -> AccountScripts:
@@ -58,10 +61,21 @@ class ManageSieveConnection(CommandConnection):
         self.login.start_session(user)
         self.account = user.account_id
         self.client = self.shared.client.for_incarnation(user.account_id, user.incarnation)
+        if delegate := user.delegate:
+            finder = ShareFinder(self.shared.client)
+            self._delegate_shares = finder.for_user(delegate.account_id, delegate.incarnation)
+            principal = Principal(account_id=delegate.account_id, incarnation=delegate.incarnation)
+            self.client = self.client.for_principal(principal)
+
+    async def update_groups(self) -> None:
+        """Give a delegate's next command the rights of the groups that the delegate is in now."""
+        if self._delegate_shares is not None:
+            self.client = self.client.for_principal(await self._delegate_shares.get_principal())
 
     def log_out(self) -> None:
         """Return to the non-authenticated state. Raises SessionEndedError if a limit is reached."""
         self.account, self.client = "", self.shared.client
+        self._delegate_shares = None
         self.login.begin()
 
     async def read(self) -> list[Token]:

@@ -110,6 +110,8 @@ class ManageSieveServer(CommandDispatcher[ManageSieveConnection, Sequence[Token]
         self, connection: ManageSieveConnection, name: str, arguments: Sequence[object]
     ) -> bytes | None:
         try:
+            if _COMMANDS[name].logged_in:
+                await connection.update_groups()
             return await _COMMANDS[name].handle(connection, *arguments)
         except script_errors.ScriptStoreError as error:
             raise CommandFailedError(str(error), _RESPONSE_CODES.get(type(error), "")) from None
@@ -127,6 +129,8 @@ class ManageSieveServer(CommandDispatcher[ManageSieveConnection, Sequence[Token]
 def _convert_store_error(command: str, error: MailraftError) -> CommandError:
     if isinstance(error, errors.AccountNotFoundError):
         return SessionEndedError("The account was deleted")
+    if isinstance(error, errors.RightsMissingError):
+        return SessionEndedError("The right to edit the scripts of this account was revoked")
     if isinstance(error, errors.FeatureNotEnabledError | errors.UnimplementedError):
         return CommandFailedError(
             "Scripts cannot be stored until the administrator has upgraded all nodes and run "

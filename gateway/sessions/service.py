@@ -7,9 +7,10 @@ import hashlib
 import os
 import secrets
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from mailraft.client import AsyncClient
+from mailraft.gateway.auth.groups import GroupSynchronizer
 from mailraft.gateway.common.watching import AccountWatchRegistry
 from mailraft.gateway.sessions.channel import RelayChannel
 from mailraft.gateway.sessions.last_login import LastLoginReporter
@@ -27,7 +28,7 @@ class SessionControl:
     """
 
     def __init__(self, client: AsyncClient, registry: SessionRegistry) -> None:
-        self._client = client
+        self._client, self._registry = client, registry
         self.watching = AccountWatchRegistry(client)
         self.last_logins = LastLoginReporter(client)
         self._revocations = RevocationMonitor(client, self.watching)
@@ -52,6 +53,16 @@ class SessionControl:
         self._channel = RelayChannel(self._client, gateway, self._queries.execute)
         jobs = (self._channel.run(), self._revocations.sweep(), self.last_logins.run())
         self._tasks = [asyncio.create_task(job) for job in jobs]
+
+    def sweep_groups(self, groups: GroupSynchronizer) -> None:
+        """Keep the external groups of the users who have a session current. Call `start` first."""
+
+        def list_users() -> Iterator[tuple[str, str]]:
+            for session in self._registry:
+                user = session.user.delegate or session.user
+                yield user.account_id, user.incarnation
+
+        self._tasks.append(asyncio.create_task(groups.sweep(list_users)))
 
     async def close(self) -> None:
         """Stop all tasks. Call this after the last connection has ended."""

@@ -24,6 +24,7 @@ class HookServer:
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self.users = {"carol": "Carol", "carol@example.org": "carol@example.org"}
+        self.groups: list[str] | None = []  # Every user is in these groups.
         self.requests: list[dict[str, str]] = []
         self.respond: Callable[[web.Request], Awaitable[web.StreamResponse]] | None = None
         self._tls, self._runner = tls, None
@@ -64,6 +65,8 @@ class HookServer:
         user = self.users.get(question.get("address") or question["user"].lower())
         if user is None:
             return web.json_response({"result": "unknown_user"})
+        if question["operation"] == "list_groups":
+            return web.json_response({"result": "accepted", "user": user, "groups": self.groups})
         # Like an LDAP server, this hook would accept an empty password.
         if question["operation"] == "authenticate" and question["password"] not in (
             HOOK_PASSWORD,

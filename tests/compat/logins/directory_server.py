@@ -21,6 +21,7 @@ from mailraft.wire.server.access import Role
 SLAPD = Path("/usr/sbin/slapd")
 PASSWORD = "gëheim"  # noqa: S105
 BASE_DN = "ou=people,dc=example,dc=org"
+GROUP_BASE_DN = "ou=groups,dc=example,dc=org"
 SERVICE_DN = "cn=mailraft,dc=example,dc=org"
 # Like Active Directory, this server reports success for a bind with a name and no password.
 CONFIGURATION = """\
@@ -139,11 +140,15 @@ class Slapd:
     def _format_entries(self) -> str:
         referral = f"ldap://127.0.0.1:{self.referred_server.getsockname()[1]}/ou=branch,{BASE_DN}"
         referral_classes = "objectClass: referral\nobjectClass: extensibleObject"
+        group = f"objectClass: groupOfNames\nmember: cn=Müller\\, Bob,{BASE_DN}"
         entries = [
             "dn: dc=example,dc=org\nobjectClass: domain",
             f"dn: {SERVICE_DN}\nobjectClass: person\nsn: x\nuserPassword: service",
             f"dn: {BASE_DN}\nobjectClass: organizationalUnit",
             f"dn: ou=branch,{BASE_DN}\n{referral_classes}\nref: {referral}",
+            f"dn: {GROUP_BASE_DN}\nobjectClass: organizationalUnit",
+            f"dn: cn=Sales,{GROUP_BASE_DN}\n{group}",
+            f"dn: cn=elsewhere,dc=example,dc=org\n{group}",
         ]
         entries += [
             f"dn: {name},{BASE_DN}\nobjectClass: inetOrgPerson\n{attributes}\ncn: x\nsn: x\n"

@@ -10,7 +10,14 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.compat.logins.directory_server import BASE_DN, PASSWORD, UNUSUAL_NAMES, Slapd, run_slapd
+from tests.compat.logins.directory_server import (
+    BASE_DN,
+    GROUP_BASE_DN,
+    PASSWORD,
+    UNUSUAL_NAMES,
+    Slapd,
+    run_slapd,
+)
 
 from login_settings import build_backend
 from mailraft.cluster.ops.certs import authority
@@ -208,3 +215,16 @@ async def test_the_pool_is_bounded(slapd: Slapd) -> None:
         while any(each.status() != "zombie" for each in workers):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         assert await log_in(backend, "alice") == ALICE
+
+
+async def test_groups(slapd: Slapd) -> None:
+    """Only the groups below group_base_dn count, and a wrong base is an error."""
+    async with connect(slapd, group_base_dn=GROUP_BASE_DN) as backend:
+        await backend.check()
+        assert await backend.list_groups("BOB@example.org") == ("bob@example.org", ["sales"])
+        assert not (await backend.list_groups("carol@example.org")).groups
+        for name in ("nobody", "*", "pair@example.org"):
+            assert await backend.list_groups(name) is None
+    async with connect(slapd, group_base_dn=f"ou=missing,{GROUP_BASE_DN}") as backend:
+        with pytest.raises(BackendUnavailableError, match="group_base_dn"):
+            await backend.check()

@@ -37,6 +37,8 @@ class HookSettings(SettingsTable):
     """Time limit for one request."""
     recipients: bool = True
     """Whether the hook is also asked which recipients exist."""
+    groups: bool = False
+    """Whether the hook is also asked for the groups of users."""
 
     @model_validator(mode="after")
     def _ca_file_needs_https(self) -> Self:

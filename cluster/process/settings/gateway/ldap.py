@@ -42,6 +42,11 @@ def _validate_filter(template: str) -> str:
     return template
 
 
+def _validate_group_filter(template: str) -> str:
+    _validate_filter(re.sub("%.", lambda each: each[0].replace("D", "u"), template))
+    return template
+
+
 _Filter = Annotated[str, AfterValidator(_validate_filter)]
 
 
@@ -69,6 +74,15 @@ class LdapSettings(SettingsTable):
     """Filter that finds the entry of a recipient address. If it is empty, none are looked up."""
     name_attribute: _NameAttribute = "mail"
     """Attribute that names a user's account. Each entry must have exactly one value."""
+    group_base_dn: str = ""
+    """Entry below which the groups of users are searched for. If it is empty, none are."""
+    group_filter: Annotated[str, AfterValidator(_validate_group_filter)] = Field(
+        default="(|(member=%D)(uniqueMember=%D)(memberUid=%u))", min_length=1
+    )
+    """Filter that finds a user's groups, which their attribute `cn` names.
+
+    `%D` is the DN of the user's entry, and `%u` the value of its `name_attribute`.
+    """
     timeout_s: Duration = Field(default=5.0, gt=0, le=60)
     """Time that one server has for a search and a bind."""
     workers: int = Field(default=4, ge=1, le=16)

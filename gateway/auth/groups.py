@@ -1,0 +1,118 @@
+"""Asks the login back ends for the groups of users, at a login and while a session lasts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from cachetools import LRUCache, TTLCache
+
+from mailraft.accounts.addresses.directory import UnusableNameError
+from mailraft.accounts.shares.external_groups import ExternalMemberships
+from mailraft.accounts.shares.grantees import is_valid_name
+from mailraft.client import AsyncClient, errors
+from mailraft.common.concurrency import run_concurrently
+from mailraft.gateway.auth.authenticator import Authenticator, BackendUnavailableError
+from mailraft.gateway.auth.calls import BackendCalls
+from mailraft.gateway.auth.identity import SUBSTITUTE_DOMAIN, IdentityResolver
+from mailraft.gateway.auth.recipients import BackendUser
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.v1.common_pb2 import Principal
+
+log = logging.getLogger(__name__)
+
+# A webmail server logs in for every page, so a login trusts an answer that is this recent.
+FRESH_S = 60.0
+SWEEP_INTERVAL_S = 240.0
+STORE_TIMEOUT_S: Final = 3.0
+_CONCURRENT_USERS_MAX: Final = 2  # The sweep leaves the other LDAP workers to the logins.
+_DOMAINS_TRIED_MAX: Final = 10
+_USERS_CACHED_MAX: Final = 100_000
+
+_UserKey = tuple[str, str]  # This is an account id and an incarnation.
+
+
+class GroupSynchronizer:
+    """Keeps the stored members of external groups equal to what the back ends report."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        backends: Sequence[Authenticator],
+        domains: Sequence[str],
+        create_identities: Callable[[], IdentityResolver],
+        metrics: GatewayMetrics,
+    ) -> None:
+        self._calls = [BackendCalls(e, "groups", metrics) for e in backends if e.knows_groups]
+        self._memberships, self._domains = ExternalMemberships(client, domains), domains
+        self._create_identities = create_identities
+        self._fresh: TTLCache[_UserKey, None] = TTLCache(_USERS_CACHED_MAX, FRESH_S)
+        self._user_names: LRUCache[_UserKey, str] = LRUCache(_USERS_CACHED_MAX)
+
+    async def refresh(self, account_id: str, incarnation: str, user_name: str = "") -> None:
+        """Update a user's memberships. `user_name` is the name that a back end has just accepted.
+
+        Raises BackendUnavailableError if the user has memberships that cannot be confirmed.
+        """
+        key = account_id, incarnation
+        if not self._calls or key in self._fresh:
+            return
+        user = Principal(account_id=account_id, incarnation=incarnation)
+        try:
+            reported = [
+                name
+                for each in self._calls
+                for name in await self._list_groups(each, key, user_name)
+            ]
+        except BackendUnavailableError:
+            if await self._memberships.read(user):
+                raise
+            return
+        try:
+            async with asyncio.timeout(STORE_TIMEOUT_S):
+                await self._memberships.replace(user, reported)
+        except (errors.MailraftError, TimeoutError) as error:
+            # The shard of a group must not keep users from their own mail. The sweep tries again.
+            log.warning("the groups of a user cannot be updated: %s", type(error).__name__)
+        else:
+            self._fresh[key] = None
+
+    async def sweep(self, list_users: Callable[[], Iterable[_UserKey]]) -> None:
+        """Update the memberships of the users who have a session, until cancelled."""
+
+        async def refresh(key: _UserKey) -> None:
+            with suppress(errors.MailraftError):
+                await self.refresh(*key)
+
+        while self._calls:
+            await asyncio.sleep(SWEEP_INTERVAL_S)
+            steps = (partial(refresh, each) for each in set(list_users()))
+            await run_concurrently(steps, _CONCURRENT_USERS_MAX)
+
+    async def _list_groups(self, calls: BackendCalls, key: _UserKey, user_name: str) -> list[str]:
+        """Return the groups that one back end reports for the user to whom an account belongs."""
+        name = key[0].removesuffix(f"@{SUBSTITUTE_DOMAIN}")
+        addresses = [f"{name}@{e}" for e in self._domains[:_DOMAINS_TRIED_MAX] if "@" not in name]
+        for each in filter(
+            None, dict.fromkeys([self._user_names.get(key), user_name, name, *addresses])
+        ):
+            async with calls.acquire_slot():
+                found = await calls.run(
+                    calls.backend.list_groups(each),
+                    lambda result: "accepted" if result else "unknown_user",
+                )
+            # A similar name may belong to another person, who has another account.
+            if found and await self._find_account(BackendUser(found.name, calls.backend)) == key[0]:
+                self._user_names[key] = found.name
+                return list(filter(is_valid_name, found.groups))
+        return []
+
+    async def _find_account(self, user: BackendUser) -> str:
+        try:
+            return await self._create_identities().find_account(user)
+        except UnusableNameError:
+            return ""
