@@ -104,6 +104,7 @@ class Exporter:
     async def _run(self) -> None:
         from mailraft.accounts.keywords import KeywordSpellings
         from mailraft.migrate.exports.documents import DocumentExporter
+        from mailraft.migrate.exports.rights import export_rights
 
         account = await self._client.get_account(self._account)
         only_mailbox_id = ""
@@ -149,6 +150,7 @@ class Exporter:
         if subscribed <= {(INBOX,)}:
             subscribed = set(paths.values())
         self._target.finish(sorted(subscribed), whole=not self._mailbox)
+        self._report.notes += await export_rights(self._client, account, self._target)
         if not self._mailbox:
             directory, layout = self._target.directory, self._target.document_layout
             documents = DocumentExporter(

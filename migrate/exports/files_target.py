@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 
 from mailraft.common import private_files
 from mailraft.migrate import files as mailfiles
+from mailraft.migrate.acl_files import ACL_FILE_NAME
 from mailraft.migrate.corpus import MESSAGE_SUFFIX
 from mailraft.migrate.document_files import MAILDIR_LAYOUT
 from mailraft.migrate.exports.target import ExportTarget
@@ -173,6 +175,17 @@ class MaildirTarget(EmlTarget):
     def _remove(self, path: Path) -> None:
         if not any(any((path / state).glob("*")) for state in maildir.STATES):
             shutil.rmtree(path, ignore_errors=True)
+
+    def write_acl_files(self, format_acl: Callable[[str], str]) -> None:
+        """Give each exported mailbox the dovecot-acl file for its id, or none if that is empty."""
+        for mailbox in self._mailboxes:
+            directory = self.directory / mailbox.file
+            if text := format_acl(mailbox.mailbox_id):
+                mailfiles.write_file(
+                    directory / ACL_FILE_NAME, text.encode(), directory / "tmp/acl"
+                )
+            else:
+                (directory / ACL_FILE_NAME).unlink(missing_ok=True)
 
     def _write_metadata(self, subscribed: list[tuple[str, ...]]) -> None:
         """Write Dovecot's UID lists and its subscriptions file.

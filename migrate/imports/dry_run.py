@@ -19,6 +19,7 @@ from mailraft.v1.account_pb2 import Account
 from mailraft.v1.document_pb2 import Document
 from mailraft.v1.mailbox_pb2 import Mailbox
 from mailraft.v1.message_pb2 import Membership, Message
+from mailraft.v1.rights_pb2 import Grant
 from mailraft.wire import errors, tokens
 
 _SIMULATED = "simulated-"  # The prefix of the IDs of simulated messages and mailboxes.
@@ -66,8 +67,11 @@ class DryRunClient:
             return cls(client, account, [inbox], exists=False)
         return cls(client, account, await client.list_mailboxes(name), exists=True)
 
-    async def get_account(self, _account: str) -> Account:
+    async def get_account(self, _account: str, **_: Any) -> Account:
         return self._account
+
+    async def list_rights(self, _account: str, _mailbox: str, **_: Any) -> list[Grant]:
+        return []  # A simulated mailbox inherits nothing.
 
     # ---- Mailboxes -------------------------------------------------------------------------------
 

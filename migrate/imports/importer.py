@@ -64,6 +64,7 @@ class Importer:
         is empty, the folder structure of the source is kept.
         """
         self.report = ImportReport()
+        self.targets: list[TargetMailbox] = []  # These are the folders of a completed run.
         self._account = ImportAccount(client, account, state, self.report)
         self._source, self._mailbox, self._bar = source, mailbox, bar
 
@@ -108,6 +109,7 @@ class Importer:
             await mailboxes.remove_obsolete()
         if script_import is not None:
             await script_import.adapt_mailbox_names(mailboxes.list_target_ids())
+        self.targets = mailboxes.list_targets()
         return self.report
 
 

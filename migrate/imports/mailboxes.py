@@ -9,6 +9,7 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
+from mailraft.accounts.shares.private_mailboxes import create_private_mailbox
 from mailraft.client import MailboxRole
 from mailraft.client.paths import split_paths
 from mailraft.migrate.folders import INBOX, infer_role
@@ -74,6 +75,10 @@ class MailboxMapper:
         """Return the target mailbox of a source folder, or None if the folder is not yet opened."""
         return self._only or self._targets.get(folder.path)
 
+    def list_targets(self) -> list[TargetMailbox]:
+        """Return the mailboxes for the source folders that have been opened."""
+        return list(self._targets.values())
+
     def list_target_ids(self) -> set[str]:
         """Return the ids of the mailboxes for the source folders that have been opened."""
         return {each.id for each in self._targets.values()}
@@ -103,8 +108,13 @@ class MailboxMapper:
                 or await self._create(parent_path, infer_role(parent_path), True)
             ).id
         try:
-            self._existing[path] = await self._client.create_mailbox(
-                self._account.name, path[-1], parent_id=parent, role=role, subscribed=subscribed
+            self._existing[path] = await create_private_mailbox(
+                self._client,
+                self._account.name,
+                path[-1],
+                parent_id=parent,
+                role=role,
+                subscribed=subscribed,
             )
             self._account.state.record_mailbox(self._existing[path].id)
         except errors.MailboxRoleExistsError:

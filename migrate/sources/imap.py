@@ -23,6 +23,7 @@ from mailraft.common.errors import (
     SettingsError,
     UnreachableError,
 )
+from mailraft.migrate.acl_files import ForeignAclEntry, build_unreadable_acl, parse_imap_acl
 from mailraft.migrate.folders import INBOX, decode_name, infer_role
 from mailraft.migrate.marks import to_keyword
 from mailraft.migrate.sources import imap_responses
@@ -123,6 +124,7 @@ class ImapSource:
         self._fetch_next = 1
         # This returns whether the POP3 UIDLs of the import are derived from GUIDs.
         self.needs_guids: Callable[[], bool] = lambda: False
+        self.reads_rights = False
 
     def close(self) -> None:
         if self._client:
@@ -176,6 +178,7 @@ class ImapSource:
             uid_validity=int(status.get(b"UIDVALIDITY", 0)),
             uid_next=int(status.get(b"UIDNEXT", 0)),
             highest_modseq=int(status.get(b"HIGHESTMODSEQ", 0)),
+            acl=self._read_acl(name) if self.reads_rights else (),
         )
         yield folder
         uid_next = folder.uid_next or UIDS_END
@@ -186,6 +189,15 @@ class ImapSource:
             )
             for start in range(0, len(uids), LIST_BATCH_SIZE):
                 yield from self._iter_batch(name, folder, uids[start : start + LIST_BATCH_SIZE])
+
+    def _read_acl(self, name: bytes) -> tuple[ForeignAclEntry, ...]:
+        if not self._run_command(b"", lambda client: client.has_capability("ACL")):
+            return ()
+        try:
+            pairs = self._run_command(b"", partial(imap_responses.get_acl, name=name))
+        except IMAPClientError as error:
+            return build_unreadable_acl(f"the access control list ({error})")
+        return parse_imap_acl(each for each in pairs if each[0] != self._user)
 
     def _iter_batch(
         self, name: bytes, folder: SourceFolder, uids: Sequence[int]

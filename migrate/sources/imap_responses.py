@@ -18,6 +18,7 @@ from imapclient.response_parser import parse_fetch_response
 _QUOTED = rb'"((?:[^"\\]|\\.)*)"'
 # Some servers do not escape a backslash that is their hierarchy delimiter.
 _LIST = re.compile(rb'\(([^)]*)\) +(?:NIL|"\\?(.)") +(?:%b|([^" ][^ ]*))' % _QUOTED, re.IGNORECASE)
+_ASTRING = re.compile(rb'%b|([^" ]+)' % _QUOTED)
 _STATUS_ITEMS = ("EXISTS", "UIDVALIDITY", "UIDNEXT", "HIGHESTMODSEQ")
 
 
@@ -76,6 +77,24 @@ def fetch(
                 if (uid := data.get(b"UID")) in requested:
                     fetched.setdefault(uid, {}).update(data)
     return fetched
+
+
+def get_acl(client: IMAPClient, name: bytes) -> list[tuple[str, str]]:
+    """Run GETACL and return its pairs of an identifier and rights (RFC 4314 section 3.6)."""
+    arguments = []
+    if name.isascii() and name.decode().isprintable():
+        arguments.append(f'"{_escape(name).decode()}"')
+    else:
+        _get_connection(client).literal = name
+    strings: list[bytes] = []
+    for piece in next(_run(client, "ACL", "GETACL", *arguments), []):
+        line, *literal = piece if isinstance(piece, tuple) else (piece,)
+        found = [each[2] or _unescape(each[1]) for each in _ASTRING.finditer(line)]
+        strings += found[:-1] + literal if literal else found  # A literal replaces its length.
+    if len(strings) % 2 == 0:
+        raise IMAPClientError("the ACL response cannot be parsed")
+    texts = [each.decode(errors="replace") for each in strings]
+    return list(zip(texts[1::2], texts[2::2], strict=True))
 
 
 def _get_connection(client: IMAPClient) -> Any:

@@ -16,6 +16,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mailraft.migrate import marks
+from mailraft.migrate.acl_files import (
+    ACL_FILE_NAME,
+    ForeignAclEntry,
+    build_unreadable_acl,
+    parse_acl_file,
+)
 from mailraft.migrate.folders import INBOX, decode_name
 from mailraft.migrate.sources import saved
 from mailraft.migrate.sources.disk_map import DiskMap
@@ -269,6 +275,14 @@ def read_subscriptions(path: Path) -> set[tuple[str, ...]]:
             paths.add(parse_directory_name("." + line.replace("\t", ".")))
             paths.add(tuple(map(decode_name, re.split(r"[\t/]", line))))
     return paths
+
+
+def read_acl(path: Path) -> tuple[ForeignAclEntry, ...]:
+    """Return the entries of the dovecot-acl file of a Maildir folder, if it has one."""
+    try:
+        return parse_acl_file(_read_lines(path, ACL_FILE_NAME))
+    except OSError:
+        return build_unreadable_acl(ACL_FILE_NAME)
 
 
 def parse_directory_name(directory: str) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ from stat import S_ISREG
 
 from mailraft.common.errors import CorpusError
 from mailraft.migrate import folders, header, marks
+from mailraft.migrate.acl_files import ACL_FILE_NAME
 from mailraft.migrate.corpus import ARCHIVE_SUFFIX, MESSAGE_SUFFIX, Corpus
 from mailraft.migrate.files import MboxDialect
 from mailraft.migrate.folders import INBOX
@@ -144,6 +145,10 @@ class FileSource:
             return
         if path.is_symlink() and escapes_directory(self._root, path):
             yield SkippedItem(self._format_name(path), ESCAPES_DIRECTORY)
+        elif path.name == ACL_FILE_NAME and not in_maildir and path.is_file():
+            yield SkippedItem(
+                self._format_name(path), "access rights outside a Maildir", lost=False
+            )
         elif path.is_file():
             yield from self._read_file(path, names, metadata)
         elif path.is_dir() and not path.is_symlink():
@@ -175,6 +180,7 @@ class FileSource:
             maildir_contents.uid_validity,
             maildir_contents.uid_next,
             subscribed,
+            acl=maildir.read_acl(directory),
         )
         files: Iterable[maildir.MaildirFile] = maildir_contents
         if indexed_folder := metadata.find_folder(directory, folder):

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from mailraft.client import MailboxRole
+from mailraft.migrate.acl_files import ForeignAclEntry
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,7 @@ class SourceFolder:
     uid_next: int = 0
     subscribed: bool = True
     highest_modseq: int = 0  # RFC 7162. It is 0 if the source does not report it.
+    acl: tuple[ForeignAclEntry, ...] = ()  # The rights of users other than the owner.
 
 
 class Pop3Identity(NamedTuple):

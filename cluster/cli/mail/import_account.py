@@ -12,16 +12,19 @@ from typing import cast
 
 from mailraft.accounts.management import ensure_account
 from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
 from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.errors import ClusterError
 from mailraft.common.progress import show_progress
 from mailraft.migrate.files import MboxDialect
+from mailraft.migrate.imports.account import ImportAccount
 from mailraft.migrate.imports.documents import find_document_file
 from mailraft.migrate.imports.dry_run import DryRunClient
 from mailraft.migrate.imports.importer import Importer
 from mailraft.migrate.imports.report import ImportReport
+from mailraft.migrate.imports.rights import RightsImport
 from mailraft.migrate.imports.state import ImportState, UidlOptions, choose_state_path
 from mailraft.migrate.sources.imap import open_server
 from mailraft.migrate.sources.reading import FileSource, check_source_exists
@@ -45,6 +48,7 @@ class ImportOptions:
     token_file: Path | None
     no_sieve: bool
     uidl_options: UidlOptions | None
+    sharing: SharingPolicy | None = None  # Without a policy, no access rights are imported.
 
 
 async def import_account(
@@ -88,15 +92,17 @@ async def import_account(
         if options.create:
             names = new_names or NewNameCheck(client)
             print_warnings(await ensure_account(client, account, names, dry_run=options.dry_run))
+        writer = client
         if options.dry_run:
             simulated = await DryRunClient.open(client, account, create=options.create)
-            client = cast("AsyncClient", simulated)
+            writer = cast("AsyncClient", simulated)
         # Measuring a directory blocks the event loop, on which other imports may be waiting.
         size_bytes = message_source.size_bytes() if show_bar else 0
         with show_progress("importing", size_bytes, visible=show_bar) as bar:
-            importer = Importer(client, account, message_source, import_state, options.mailbox, bar)
+            importer = Importer(writer, account, message_source, import_state, options.mailbox, bar)
             if server:
                 server.needs_guids = partial(needs_guids, import_state)
+                server.reads_rights = options.sharing is not None
                 importer.report.notes += [IMAP_UIDL_NOTE] if options.keep_uids else []
             for each in found.paths.values() if found and found is not scripts else ():
                 importer.report.record_ignored(str(each), "Sieve script that was not requested")
@@ -109,8 +115,20 @@ async def import_account(
                     document_file=None if options.mailbox else document_file,
                     uidl_options=options.uidl_options,
                 )
+                target = ImportAccount(client, account, import_state, importer.report)
+                await _import_rights(target, importer, options)
             except (errors.MailraftError, ClusterError, asyncio.CancelledError):
                 if importer.report.found or importer.report.scripts or importer.report.skipped:
                     on_interruption(importer.report)
                 raise
     return importer.report
+
+
+async def _import_rights(target: ImportAccount, importer: Importer, options: ImportOptions) -> None:
+    if options.sharing is not None:
+        await RightsImport(target, options.sharing, dry_run=options.dry_run).run(importer.targets)
+        return
+    for each in importer.targets:
+        if each.folder.acl:
+            path = "/".join(each.folder.path)
+            target.report.record_ignored(path, "access rights, which need --keep-rights")

@@ -9,10 +9,17 @@ from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 
+from mailraft.accounts.management import ensure_account
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.cluster.cli.mail import bulk, import_report
 from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
-from mailraft.cluster.cli.output import Output, emit, print_dry_run_notice, print_text
+from mailraft.cluster.cli.output import (
+    Output,
+    emit,
+    print_dry_run_notice,
+    print_text,
+    print_warnings,
+)
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError, FileError, SettingsError
 from mailraft.migrate.imports.report import ImportReport
@@ -52,6 +59,10 @@ async def import_accounts(
         raise bulk.NoMatchingAccountError(pattern)
     reports: dict[str, ImportReport] = {}
     new_names = NewNameCheck(session.client)
+    if options.sharing is not None and not options.dry_run:
+        # An owner may be imported before the users with whom it shares.
+        for account in sorted(sources.keys() - set(accounts)):
+            print_warnings(await ensure_account(session.client, account, new_names))
 
     async def import_one(account: str) -> None:
         # Most users have no scripts, so a missing path is an error only for a single account.

@@ -10,6 +10,8 @@ import typer
 
 from mailraft.cluster.cli.mail import bulk
 from mailraft.cluster.cli.mail.import_report import print_report
+from mailraft.cluster.cli.mail.lookup import LocalDomainsOption
+from mailraft.cluster.cli.mail.sharing_options import AcrossDomainsOption, load_policy
 from mailraft.cluster.cli.mail.uidl_options import (
     ReuseXuidlOption,
     SourceUidlFormatOption,
@@ -105,6 +107,15 @@ async def import_(
     no_sieve: Annotated[bool, typer.Option("--no-sieve", help="Import no Sieve scripts.")] = False,
     pop3_uidl_format: SourceUidlFormatOption = "",
     pop3_reuse_xuidl: ReuseXuidlOption = False,
+    keep_rights: Annotated[
+        bool,
+        typer.Option(
+            "--keep-rights",
+            help="Share the folders as the dovecot-acl files or the IMAP server of the source do.",
+        ),
+    ] = False,
+    across_domains: AcrossDomainsOption = False,
+    domains: LocalDomainsOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
     """Import mail from files or from an IMAP server.
@@ -125,10 +136,9 @@ async def import_(
     from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
     from mailraft.cluster.cli.mail.import_many import import_accounts
 
-    if keep_uids and mailbox:
-        raise SettingsError(
-            "--keep-uids needs a separate mailbox for each folder", "omit --mailbox"
-        )
+    if (keep_uids or keep_rights) and mailbox:
+        option = "--keep-uids" if keep_uids else "--keep-rights"
+        raise SettingsError(f"{option} needs a separate mailbox for each folder", "omit --mailbox")
     if sieve and no_sieve:
         raise SettingsError("--sieve and --no-sieve cannot be combined", "omit one of them")
     if password_stdin and (password_file or token_file):
@@ -148,6 +158,9 @@ async def import_(
         token_file=token_file,
         no_sieve=no_sieve,
         uidl_options=build_uidl_options(pop3_uidl_format, pop3_reuse_xuidl),
+        sharing=await load_policy(session, domains, across_domains=across_domains)
+        if keep_rights
+        else None,
     )
     if (pattern := bulk.choose_pattern(every=every, match=match)) is not None:
         if account is None or source is not None:

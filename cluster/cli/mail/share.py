@@ -86,8 +86,8 @@ async def grant(
         typer.Option(
             "--rights",
             metavar="RIGHTS",
-            help="read, write, full, or letters of RFC 4314. Default: read, except that --send-as "
-            "alone leaves the rights unchanged.",
+            help="read, write, full, or letters of RFC 4314 in the order lrswipkxtea. Default: "
+            "read, except that --send-as alone leaves the rights unchanged.",
         ),
     ] = None,
     send_as: Annotated[

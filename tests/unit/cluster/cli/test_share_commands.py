@@ -1,0 +1,129 @@
+"""Tests of `mailraft share` and `mailraft group`, and of rights in imports and exports."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from cli_runner import run_line
+from served_node import serve_node
+
+pytestmark = pytest.mark.slow
+PAGE = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
+
+
+@pytest.fixture(autouse=True)
+def _node(tmp_path, monkeypatch):
+    (tmp_path / "node").mkdir()
+    monkeypatch.chdir(tmp_path)
+    with serve_node(tmp_path / "node") as address:
+        monkeypatch.setenv("MAILRAFT_SERVER", address)
+        monkeypatch.setenv("MAILRAFT_INSECURE", "1")
+        for each in ("alice", "bob", "carol"):
+            run(f"account create {each}")
+        yield
+
+
+def run(line, status=0):
+    """Run a command, and return its JSON output or else its error."""
+    result = run_line(f"{line} --json")
+    assert result.exit_code == status, result.output
+    return json.loads(result.stdout or result.stderr.splitlines()[-1])
+
+
+def change(line, status=0):
+    """Run a command after its dry run, which must change nothing and print the same."""
+    before = run("share list"), run("group list")
+    predicted = run(f"{line} --dry-run", status)
+    assert (run("share list"), run("group list")) == before
+    assert run(line, status) == predicted
+    return predicted
+
+
+def list_rights(arguments):
+    """Return the rights that `share list` prints, by mailbox and grantee."""
+    return {(e["mailbox"], e["grantee"]): e["rights"] for e in run(f"share list {arguments}")}
+
+
+def write_acl(folder, text):
+    """Write an empty Maildir folder with a dovecot-acl file."""
+    for name in ("cur", "new"):
+        Path("box", folder, name).mkdir(parents=True, exist_ok=True)
+    Path("box", folder, "dovecot-acl").write_text(text)
+
+
+def test_teams_groups_and_grants():
+    """Both listings include groups, and a revocation warns of the access that remains."""
+    change("group create sales --member bob")
+    change("group add sales carol")
+    change("share create info@example.org --member bob --member group:sales")
+    change("share grant alice anyone --mailbox INBOX")
+    assert run("share list info@example.org --mailbox Sent")[1]["members"] == ["bob", "carol"]
+    assert list_rights("--user carol") == {
+        ("INBOX", "anyone"): "lr",
+        ("", "group:sales"): "lrswipkxtea",
+    }
+    assert "through group:sales" in run_line("share revoke info@example.org bob").stderr
+    for command in ("share list", "group list"):
+        example = PAGE.partition(f"## mailraft {command}\n")[2].split("```")[1]
+        assert list(run(command)[0]) == list(json.loads(example.removeprefix("json"))[0])
+    change("share revoke alice anyone")
+    change("group remove sales bob")
+    assert list_rights("--user bob") == {}
+    assert len(run("account list")) == 4
+    change("group delete sales --yes")
+    assert run("share list") == []
+
+
+def test_mistakes_share_nothing():
+    """Neither a user's account nor the target of an alias is opened by accident."""
+    run("alias set office alice")
+    run("share create alice --member bob", 1)
+    run("share create info --member bob --member nobody", 4)
+    run("share grant office bob", 4)
+    run("share grant alice bob --mailbox ''", 2)
+    run("share grant alice bob --rights all", 2)
+    run("share grant alice anyone --send-as", 2)
+    run("group create anyone", 2)
+    assert (run("share list"), len(run("account list"))) == ([], 3)
+
+
+def test_an_import_gives_no_more_than_the_source():
+    """Restricted entries are reported, and a later run carries revocations but undoes none."""
+    run("group create sales --member carol")
+    write_acl("", "owner lrw\nuser=bob l :read\ngroup=sales lrs\nuser=carol@partner.test lr\n")
+    write_acl(".Work", "user=bob lr\nuser=carol lrs\n")
+    write_acl(".Negative", "anyone lr\n-user=bob r\n")
+    write_acl(".Override", "group=sales lr\nuser=carol\n")
+    write_acl(".Broken", 'anyone lr\n"-user=bob\n')
+    assert "--keep-rights" in str(run("mail import alice box")["passed_over"])
+    assert list_rights("alice") == {}
+    assert len(change("mail import alice box --keep-rights", 1)["skipped"]) == 6
+    assert list_rights("alice") == {
+        ("INBOX", "bob"): "lr",
+        ("Work", "bob"): "lr",
+        ("Work", "carol"): "lrs",
+    }
+    run("share revoke alice bob")
+    write_acl(".Work", "user=bob lr\nuser=carol l\n")
+    write_acl(".Work.Private", "")
+    run("mail import alice box --keep-rights", 1)
+    assert list_rights("alice") == {("Work", "carol"): "l"}
+
+
+def test_an_export_can_be_imported():
+    """Other formats and send-as are reported, and a revocation removes the file."""
+    run("group create 'sales team' --member bob")
+    run("share grant alice 'group:sales team' --send-as --rights read")
+    run("share grant alice bob --mailbox INBOX --rights s")
+    assert "bob" in run("mail export alice mbox --format mbox")["notes"][0]
+    assert "send-as" in run("mail export alice out/dan --format maildir")["notes"][0]
+    assert Path("out/dan/dovecot-acl").read_text() == '"group=sales team" lr\nuser=bob lrs\n'
+    run("mail import --match dan out/%u --create --keep-rights")
+    assert list_rights("dan") == {("INBOX", "bob"): "lrs", ("INBOX", "group:sales team"): "lr"}
+    run("share revoke alice bob")
+    run("group delete 'sales team' --yes")
+    run("mail export alice out/dan --format maildir")
+    assert not Path("out/dan/dovecot-acl").exists()
