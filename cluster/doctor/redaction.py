@@ -98,13 +98,15 @@ class Redactor:
 
     def redact_audit_log(self, redact_log: Iterable[str]) -> Iterator[str]:
         """Redact the lines of an audit log, replacing callers and accounts, and omitting the
-        rejection reasons.
+        rejection reasons and the changes of rights.
         """
         for line in self.redact_log(redact_log):
             entry = json.loads(line)
             entry.pop("reason", None)
-            if entry.get("account"):
-                entry["account"] = self._make_pseudonym("name", str(entry["account"]))
+            entry.pop("changes", None)
+            for name in ("account", "principal"):
+                if entry.get(name):
+                    entry[name] = self._make_pseudonym("name", str(entry[name]))
             for name in _CALLER_FIELDS:
                 if entry.get(name):
                     role, _, rest = str(entry[name]).partition("/")

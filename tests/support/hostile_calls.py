@@ -60,7 +60,8 @@ class MessageFiller:
             if number != self.choice % len(oneof.fields)
         }
         for each in kind.fields:
-            if each.name not in omitted:
+            # A made-up principal is refused before the handler sees any other field.
+            if each.name not in omitted and each.name != "principal":
                 self._fill(build, each, depth)
         return build
 

@@ -132,10 +132,20 @@ def tail(
     lines = [each for each in lines if each["outcome"] == "refused" or not refused]
     lines.sort(key=lambda each: str(each["time"]))
     columns = ["time", "server", "outcome", "caller", "method", "reason", "peer"]
-    if any("account" in each for each in lines[-count:]):
-        columns.append("account")
-    rows = [tuple(str(each.get(name, "")) for name in columns) for each in lines[-count:]]
+    optional = "account", "principal", "changes"
+    columns += [name for name in optional if any(name in each for each in lines[-count:])]
+    rows = [tuple(_format_audit_field(each, name) for name in columns) for each in lines[-count:]]
     emit(output, lines[-count:], tuple(name.upper() for name in columns), rows)
+
+
+def _format_audit_field(line: dict[str, Any], name: str) -> str:
+    if name != "changes":
+        return str(line.get(name, ""))
+    return "; ".join(
+        f"{each['mode']} {each['rights'] or '(none)'}{' and send-as' * each['send_as']} "
+        f"in {each['mailbox']} for {each['kind']} {each['grantee']}".rstrip()
+        for each in line.get(name, ())
+    )
 
 
 def _read_json_lines(path: Path, text: str = "") -> Iterator[dict[str, Any]]:

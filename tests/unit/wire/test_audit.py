@@ -9,11 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from mailraft.cluster.cli import app
 from mailraft.cluster.doctor.redaction import Redactor
+from mailraft.v1.rights_pb2 import SetRightsRequest
 from mailraft.wire.server.access import AuditEntry, Principal, Role
 from mailraft.wire.server.audit import DENIALS_PER_S, AuditLog
 from mailraft.wire.server.call_stats import pseudonymize
+from shared_account import make_grant, make_principal
 
 CALLER = Principal(Role.OPERATOR, "admin")
 METHOD = "/mailraft.v1.AdminService/MoveShard"
@@ -123,3 +127,20 @@ def test_accounts_are_hashed_outside_the_audit_file(caplog: pytest.LogCaptureFix
     assert caplog.records[-1].__dict__["account"] == pseudonymize("anna", b"key")
     [line] = Redactor({}).redact_audit_log([json.dumps({"account": "anna"})])
     assert json.loads(line)["account"].startswith("name-")
+
+
+def test_only_the_audit_file_names_the_users_of_a_grant(tmp_path, caplog):
+    """`audit tail` shows a change of rights, but the process log and a bundle hide the names."""
+    request = SetRightsRequest(
+        write_options={"principal": make_principal("anna")},
+        changes=[{"grant": make_grant("F1", "rl", "hugo")}],
+    )
+    entry, path = AuditEntry(METHOD, CALLER, "peer", rights_request=request), tmp_path / "audit"
+    AuditLog(path).record(entry)
+    shown = CliRunner().invoke(app, ["audit", "tail", str(path)], env={"COLUMNS": "400"}).output
+    assert "replace lr in F1 for account hugo" in shown
+    AuditLog(None, account_key=b"key").record(entry)
+    [bundled] = Redactor({}).redact_audit_log([path.read_text()])
+    for name in ("anna", "hugo"):
+        assert name in shown
+        assert name not in bundled + str(vars(caplog.records[-1]))
