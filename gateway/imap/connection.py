@@ -258,7 +258,7 @@ class ImapConnection(MailboxSession):
                 elif not input_task.done():
                     self.out.write_untagged("OK Still here")
                     if self.selected is not None and self.selected.owner.is_shared:
-                        self.changed.set()  # The deletion of a group changes no watched account.
+                        self.changed.set()  # The signal that the user has left a group can be lost.
             return input_task.result()
         finally:
             # The stream allows one reader at a time, so the read must end before the next begins.
@@ -388,7 +388,7 @@ class ImapConnection(MailboxSession):
     async def _send_updates_after(self, command: c.Command, is_shared: bool) -> None:
         highest_modseq = 0
         try:
-            if is_shared and isinstance(command, _WITHOUT_SELECTED):
+            if is_shared and isinstance(command, (*_WITHOUT_SELECTED, c.IdleCommand)):
                 try:
                     highest_modseq = await asyncio.wait_for(
                         self._refresh_rights(), settings.OWNER_TIMEOUT_S

@@ -181,3 +181,19 @@ async def test_an_outage_affects_only_old_bodies(cluster, monkeypatch):
         assert cluster.requests == []
         cluster.before_request = lambda _: None
         assert "needle" in (await imap.ok("FETCH 1 (BODY[])"))[0]
+
+
+async def test_a_grantee_reads_and_moves_cold_mail(cluster):
+    """A grantee gets the owner's responses, and a MOVE to another account preserves every byte."""
+    await cluster.mail.create_account("bob")
+    await run_imap(cluster, ["SETACL INBOX bob rte"])
+    expected = await run_imap(
+        cluster, ["FETCH 4 (BODYSTRUCTURE BODY.PEEK[])", "SEARCH BODY needle"]
+    )
+    await move_and_restart(cluster)
+    async with run_gateway(cluster.address) as port, connect_client(port, "bob") as bob:
+        await bob.ok("SELECT Shared/alice/INBOX")
+        assert {each: await bob.ok(each) for each in expected} == expected
+        await bob.ok("MOVE 1:* INBOX")
+    moved = cluster.mail.iter_messages("bob")
+    assert [await cluster.mail.fetch_body("bob", each.id) async for each in moved] == MESSAGES

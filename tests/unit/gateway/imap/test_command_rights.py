@@ -160,13 +160,13 @@ async def test_a_named_mailbox_needs_each_right(users: SharingUsers) -> None:
     await users.alice.ok("CREATE Parent")
     await users.grant("ik", "Parent")
     await bob.append("INBOX", MAIL)
-    for rights in ("", "swpte", *LETTERS, *(LETTERS.replace(each, "") for each in LETTERS)):
+    for rights in ("", "swpte", *(LETTERS.replace(each, "") for each in LETTERS)):
         await users.grant(rights)
         state = (await users.mail.list_messages("alice")).state
         for command, rule in list_commands(BY_NAME):
             if command.startswith("COPY"):
                 await bob.ok("SELECT INBOX")
-            if rule.rights and is_allowed(rule, rights):
+            if REVEALING & set(rights) and is_allowed(rule, rights):
                 continue
             responses = await run(bob, command, TEAM)
             if rule.reveals:

@@ -9,6 +9,8 @@ import pytest
 
 from imap_client import connect_client
 from intercepted_calls import intercept_calls, record_calls
+from mailraft.accounts.shares import groups
+from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.gateway.common import watching
 from mailraft.gateway.imap.sharing import tree
 from shared_mailboxes import ACCESS_LOST, MAIL, TEAM, SharingUsers
@@ -185,3 +187,52 @@ async def test_notify_follows_grants(users: SharingUsers, monkeypatch: pytest.Mo
         await other.ok("SETACL INBOX bob lr")
     assert await bob.read_line() == '* LIST (\\Subscribed) "/" "Shared/a^2Fb/INBOX"'
     await bob.ok("SELECT Shared/a^2Fb/inbox")
+
+
+async def test_leaving_a_group_applies_at_once(users: SharingUsers) -> None:
+    """IDLE, NOTIFY and cached flags follow a membership, which the owner's node does not know."""
+    await groups.create_group(users.mail, "sales", ["bob"], SharingPolicy())
+    await users.alice.ok("SETACL Team $sales lr")
+    async with (
+        connect_client(users.port, "bob") as idler,
+        connect_client(users.port, "bob") as reader,
+    ):
+        for each in (idler, reader):
+            await each.ok(f"SELECT {TEAM}")
+            await each.ok("FETCH 1 FLAGS")
+        idler.send("i IDLE\r\n")
+        await idler.read_line()
+        await users.bob.ok("NOTIFY SET (SUBSCRIBED (MailboxName))")
+        group = await groups.get_group(users.mail, "sales")
+        await groups.remove_members(users.mail, group, ["bob"], SharingPolicy())
+        assert await reader("FETCH 1 FLAGS") == [ACCESS_LOST]
+        assert await idler.read_line() == ACCESS_LOST
+        assert await users.bob.read_line() == f'* LIST (\\NonExistent) "/" "{TEAM}"'
+
+
+async def test_a_grantee_can_use_the_trash_of_the_owner(users: SharingUsers) -> None:
+    """Copies that may exceed the quota are also allowed in another account."""
+    await users.alice.ok("CREATE Trash")
+    await users.grant("i", "Trash")
+    await users.grant("rite")
+    await users.bob.ok(f"SELECT {TEAM}")
+    await users.bob.ok(f"MOVE 1 {TEAM}")
+    assert await users.bob("UID COPY 2 Shared/alice/Trash") == ["OK Copy completed"]
+
+
+async def test_unusual_names_fail_cleanly(users: SharingUsers) -> None:
+    """Empty, overlong and undecodable levels get NO, and leave the connection open."""
+    await users.grant("lrk")
+    for name in (
+        "/x",
+        "alice/",
+        "bob/INBOX",
+        "&/x",
+        "alice/Team/&",
+        "alice/Team" + "/a" * 500,
+        "x" * 9000 + "/a",
+    ):
+        for verb in ("SELECT", "CREATE", "SUBSCRIBE", "GETACL"):
+            if (verb, name) != ("SUBSCRIBE", "alice/"):
+                response = (await users.bob(f'{verb} "Shared/{name}"'))[-1]
+                assert response.startswith(("NO", "BAD")), (verb, name)

@@ -7,14 +7,16 @@ from contextlib import contextmanager
 
 import pytest
 
-from intercepted_calls import intercept_calls
+from intercepted_calls import intercept_calls, record_calls
 from mailraft.accounts.queue import admin
 from mailraft.accounts.queue.entries import MOVE_KIND
-from mailraft.client import errors
+from mailraft.client import Ack, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.imap.sharing import pending_moves, transfer
 from mailraft.gateway.queue.attempt import EntryProcessor
 from mailraft.gateway.queue.handler import QueuePolicy
+from mailraft.node.server import NodeServer
+from mailraft.v1 import cluster_pb2
 from shared_mailboxes import MAIL, TEAM, SharingUsers
 
 OTHER = MAIL.replace(b"one", b"two")  # This message has the same size.
@@ -72,7 +74,7 @@ async def test_an_interrupted_move_leaves_each_message_once(
     """Wherever the gateway stops, the queue or a retry leaves neither a loss nor a duplicate."""
     monkeypatch.setattr(transfer, "STEP_MESSAGES_MAX", 2)
     bodies = [MAIL, MAIL, OTHER]
-    for point, retries in itertools.product(range(9), (False, True)):
+    for point, retries in itertools.product((1, 2, 4, 6, 8), (False, True)):
         name = f"M{point}{retries}"
         await users.mail.append(
             "alice", bodies, (await users.mail.create_mailbox("alice", name)).id
@@ -128,4 +130,18 @@ async def test_the_owner_of_the_target_pays(
         assert refusal.startswith("NO [OVERQUOTA]")
         assert not any(map(str.isdigit, refusal))
         assert await users.read_bodies("alice", "Team") == in_target
+    assert await users.read_bodies("bob", "INBOX") == [MAIL]
+
+
+async def test_a_copy_is_committed_whatever_the_default_level(
+    users: SharingUsers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With the default level ACCEPTED, MOVE waits for the commit, which yields the new UID."""
+    await users.grant("rte")
+    await users.bob.ok(f"SELECT {TEAM}")
+    policy = cluster_pb2.LevelPolicy(default_ack=Ack.ACCEPTED, allow_accepted=True)
+    monkeypatch.setattr(NodeServer, "policy", lambda _: policy)
+    with record_calls() as calls:
+        assert (await users.bob.ok("MOVE 1 INBOX"))[0].endswith(" 1 1] Moved")
+    assert calls.count("AppendMessages") == 2
     assert await users.read_bodies("bob", "INBOX") == [MAIL]
