@@ -55,7 +55,7 @@ class AccountWatchRegistry:
 
     @property
     def is_full(self) -> bool:
-        """Whether the stream has no room for another account."""
+        """Whether the stream has no capacity for another account."""
         return len(self._watchers) >= ACCOUNTS_MAX
 
     def add_listener(self, listener: Callable[[change_pb2.WatchResponse], None]) -> None:

@@ -105,6 +105,8 @@ async def _find_mailbox(
     if encoded is not None:
         return await connection.namespaces.find(normalize_inbox(unquote(encoded)), "r")
     selected = connection.require_selected()
+    if selected.owner.is_shared:  # APPEND does not begin with this check.
+        await selected.read_rights()
     return selected.owner, await selected.mail.get_mailbox(
         selected.account, selected.mailbox_id, consistency=Consistency.LEASE
     )

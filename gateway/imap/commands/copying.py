@@ -136,7 +136,9 @@ async def expunge_originals(
     try:
         await write_once(source.mail.expunge_messages, source.account, originals)
     except errors.MailboxNotFoundError:
-        pass  # The originals were deleted with their mailbox.
+        # The originals were deleted with their mailbox, unless it is merely hidden now.
+        if source.is_shared:
+            raise
     except MailraftError as failure:
         # If the source account is gone, the successors are all that is left.
         if not is_definite_failure(failure) or isinstance(failure, errors.AccountNotFoundError):

@@ -14,10 +14,9 @@ from contextlib import aclosing, suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
-from google.protobuf import json_format
-
 from mailraft.accounts.queue.entries import MOVE_KIND, EntryRef, QueueEntry, build_entry
 from mailraft.accounts.retry import write_once
+from mailraft.accounts.shares.received import ShareFinder
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import Completion, PermanentError
@@ -63,12 +62,13 @@ class PendingMove:
     copy_uid_min: int
     size_bytes: int
     sha256: str
-    principal: common_pb2.Principal
+    user_id: str
+    user_incarnation: str
 
     def build_entry(self, replaced_etag: str | None) -> PutDocument:
         """Return the change that writes the entry, unless another session has just written it."""
         ref = build_ref(self.source, self.uid, self.target)
-        content = json.dumps(asdict(self), default=json_format.MessageToDict)
+        content = json.dumps(asdict(self))
         change = build_entry(ref, {"move": content}, delay_s=DELAY_S)
         return replace(change, if_etag=replaced_etag, if_absent=replaced_etag is None)
 
@@ -79,11 +79,8 @@ class PendingMove:
             members = json.loads(entry.attributes["move"])
             members["source"] = MailboxAddress(**members["source"])
             members["target"] = MailboxAddress(**members["target"])
-            members["principal"] = json_format.ParseDict(
-                members["principal"], common_pb2.Principal()
-            )
             return cls(**members)
-        except (KeyError, TypeError, json_format.ParseError) as error:
+        except (KeyError, TypeError) as error:
             raise ValueError("the entry does not describe a move") from error
 
     async def find_copy(self, target_client: AsyncClient, ignored: Container[int] = ()) -> int:
@@ -124,7 +121,7 @@ class PendingMoveHandler:
     """The queue handler that expunges the original of a moved message, with its user's rights."""
 
     def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+        self._client, self._shares = client, ShareFinder(client)
 
     def describe(self, entry: QueueEntry) -> str:
         """Return the description of an entry for the log."""
@@ -155,9 +152,15 @@ class PendingMoveHandler:
         return "the original was not expunged"
 
     async def _expunge_original(self, move: PendingMove, target_client: AsyncClient) -> Completion:
+        user = self._shares.for_user(move.user_id, move.user_incarnation)
+        # Whoever may write documents in the target can name any user, but cannot write her shares.
+        if move.user_id != move.target.account_id and not await user.find_owner(
+            move.target.account_id
+        ):
+            raise PermanentError("the target account shares nothing with the user")
         account_id, original = move.source.account_id, move.source.select(move.uid, move.uid)
         client = self._client.for_incarnation(account_id, move.source.incarnation)
-        client = client.for_principal(move.principal)
+        client = client.for_principal(await user.get_principal())
         page = await client.get_messages(account_id, original, consistency=Consistency.LEASE)
         if not page.messages or not await move.has_content(client, account_id, page.messages[0]):
             return Completion("the original no longer exists")

@@ -179,7 +179,8 @@ class CrossAccountTransfer:
             self._uid_next + position,
             len(original.content),
             original.sha256,
-            self._selected.owner.principal,
+            self._owner.principal.account_id,
+            self._owner.principal.incarnation,
         )
 
     async def _download(

@@ -21,7 +21,7 @@ class WatchPool:
         self._registries: list[AccountWatchRegistry] = []
 
     def choose_registry(self, account: str) -> AccountWatchRegistry:
-        """Return the registry that watches an account, or one that has room for it."""
+        """Return the registry that watches an account, or one that has capacity for it."""
         watching = [each for each in self._registries if each.get_incarnations(account)]
         if candidates := watching or [each for each in self._registries if not each.is_full]:
             return candidates[0]

@@ -183,7 +183,7 @@ async def test_a_named_mailbox_needs_each_right(users: SharingUsers) -> None:
 
 @pytest.mark.slow
 async def test_a_revocation_applies_to_the_next_command(users: SharingUsers) -> None:
-    """A command on the selected mailbox needs each right anew, even if its answer is cached."""
+    """A command on the selected mailbox needs each right again, even if its answer is cached."""
     await users.alice.ok("CREATE Parent")
     await users.grant("i", "Parent")
     await users.alice.append("Team", MAIL, flags="\\Deleted")

@@ -10,7 +10,9 @@ import pytest
 from intercepted_calls import intercept_calls, record_calls
 from mailraft.accounts.queue import admin
 from mailraft.accounts.queue.entries import MOVE_KIND
-from mailraft.client import Ack, errors
+from mailraft.accounts.shares import groups
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.client import Ack, DeleteDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.imap.sharing import pending_moves, transfer
 from mailraft.gateway.queue.attempt import EntryProcessor
@@ -145,3 +147,35 @@ async def test_a_copy_is_committed_whatever_the_default_level(
         assert (await users.bob.ok("MOVE 1 INBOX"))[0].endswith(" 1 1] Moved")
     assert calls.count("AppendMessages") == 2
     assert await users.read_bodies("bob", "INBOX") == [MAIL]
+
+
+async def test_a_pending_move_uses_the_current_groups(users: SharingUsers) -> None:
+    """The queue expunges with the rights of a group only while the user is a member."""
+    await groups.create_group(users.mail, "sales", ["bob"], SharingPolicy())
+    await users.alice.ok("SETACL Team $sales rte")
+    await users.alice.append("Team", OTHER)
+    await users.bob.ok(f"SELECT {TEAM}")
+    for uid, outcome in ((1, "done"), (2, "failed")):
+        with stop_at_write(2):
+            await users.bob(f"UID MOVE {uid} INBOX")
+        if outcome == "failed":
+            await groups.delete_group(users.mail, await groups.get_group(users.mail, "sales"))
+        assert await run_queue(users) == [outcome]
+    assert await users.read_bodies("alice", "Team") == [OTHER]
+
+
+async def test_a_pending_move_needs_a_share_of_its_target(users: SharingUsers) -> None:
+    """An entry has no effect on a user who has no share of the account that holds it."""
+    await users.grant("i")
+    await users.bob.append("INBOX", MAIL, OTHER)
+    await users.bob.ok("SELECT INBOX")
+    for uid, outcome in ((1, "done"), (2, "failed")):
+        with stop_at_write(2):
+            await users.bob(f"UID MOVE {uid} {TEAM}")
+        if outcome == "failed":
+            pointers = [
+                DeleteDocument(each.name) async for each in users.mail.list_documents("bob")
+            ]
+            await users.mail.write_documents("bob", pointers)
+        assert await run_queue(users) == [outcome]
+    assert await users.read_bodies("bob", "INBOX") == [OTHER]
