@@ -7,6 +7,8 @@ may be renamed at the same time, so each of them follows the alias that the othe
 
 from __future__ import annotations
 
+import asyncio
+import random
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -28,6 +30,7 @@ from mailraft.v1.rights_pb2 import Grant, RightsChange
 from mailraft.wire import limits
 
 _ATTEMPTS_MAX: Final = 100
+_BACKOFF_STEP_S: Final = 0.02
 
 
 async def copy_grants(
@@ -96,7 +99,9 @@ async def _renew_grants(
     client: AsyncClient, owner_id: str, former: Grantee, current: Grantee
 ) -> None:
     """Replace the grants to a renamed grantee in one owner, without undoing a revocation."""
-    for _ in range(_ATTEMPTS_MAX):
+    for attempt in range(_ATTEMPTS_MAX):
+        # In a domain rename, all members of a group compete for the state of its account.
+        await asyncio.sleep(random.uniform(0, attempt * _BACKOFF_STEP_S))
         owner = await follow_renames(client, owner_id)
         if owner is None or names.to_grantee(owner) == current:
             return

@@ -41,6 +41,7 @@ class _NamedGrantee(NamedTuple):
 
     current: Grantee | None
     grants: list[Grant]
+    outage: errors.MailraftError | None = None  # This is why the grantee could not be read.
 
 
 def parse_rights(text: str) -> str:
@@ -124,7 +125,7 @@ class AccessList:
     ) -> Grantee:
         """Replace ("="), add ("+") or remove ("-") rights, and return the grantee."""
         rights = _sort_letters(rights)
-        current, existing = await self._look_up(mailbox_id, identifier)
+        current, existing, outage = await self._look_up(mailbox_id, identifier)
         if send_as and (mailbox_id or identifier.lower() == names.ANYONE):
             raise InvalidGrantError("send-as needs a whole account, and a user or a group")
         if mailbox_id:
@@ -136,7 +137,7 @@ class AccessList:
             grantees = [current]
         elif is_granting and not (own and set(rights) <= set(own[0].rights) and not send_as):
             # Rights that the policy would no longer allow can be reduced, but not extended.
-            raise _build_unknown_error(identifier)
+            raise outage or _build_unknown_error(identifier)
         else:
             grantees = [each.grantee for each in own[: 1 if is_granting else None]]
         changes = [
@@ -154,7 +155,7 @@ class AccessList:
 
     async def revoke(self, identifier: str, mailbox_id: str = "") -> list[Grant]:
         """Remove a grantee's grant for one mailbox, or else all its grants, and return them."""
-        _, grants = await self._look_up(mailbox_id, identifier)
+        grants = (await self._look_up(mailbox_id, identifier)).grants
         if mailbox_id:
             await self._check_account_grants(grants, "", "=")
             grants = [each for each in grants if each.mailbox_id]
@@ -164,10 +165,10 @@ class AccessList:
             if mailbox_id or self._dry_run:
                 break
             # A mailbox that was created in the meantime has inherited the grant of its parent.
-            _, grants = await _look_up(
+            found = await _look_up(
                 self._client, identifier, self._owner_id, self._policy, await self._read("")
             )
-            grants = [each for each in grants if each not in revoked]
+            grants = [each for each in found.grants if each not in revoked]
             revoked += grants
         return revoked
 
@@ -227,8 +228,8 @@ async def _look_up(
         if listed := await filter_current(client, exact):
             is_allowed = policy.allows(owner_id, named.name)
             return _NamedGrantee(listed[0].grantee if is_allowed else None, exact)
-    except (errors.UnavailableError, errors.TimedOutError):
-        return _NamedGrantee(None, exact)  # A revocation does not need the grantee's shard.
+    except (errors.UnavailableError, errors.TimedOutError) as error:
+        return _NamedGrantee(None, exact, error)  # A revocation does not need the grantee's shard.
     account = await find_grantee_account(client, named, owner_id, policy.domains)
     if account is None:
         return _NamedGrantee(None, exact)

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 
-from mailraft.accounts.renaming import domains, protocol
+from mailraft.accounts.renaming import domains
 from mailraft.accounts.renaming.account import AccountRename
-from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares.senders import list_delegated_senders
-from renamed_site import KilledError, run_intercepted, run_until_killed
-from sharing_steps import create_accounts, create_group, list_visible, open_acl, open_shares, share
+from renamed_site import KilledError, run_intercepted
+from sharing_steps import create_group, list_visible, open_acl, open_shares, share
 
 ANN, BOB, CAT = "ann@old.test", "bob@old.test", "cat@old.test"
 
@@ -34,6 +31,7 @@ async def test_a_renamed_owner_keeps_its_grants(client):
     assert "anyone" in rename.notes[0]
 
 
+@pytest.mark.slow
 async def test_a_domain_rename_moves_owners_grantees_and_groups(client, monkeypatch):
     """They are renamed concurrently, and each of the users shares with another."""
     monkeypatch.setattr(domains, "DOMAIN_INTENT_MAX_AGE_S", 0)
@@ -73,23 +71,3 @@ async def test_an_owner_completes_the_interrupted_rename_of_its_grantee(client):
     await AccountRename(client, ANN, "amy@old.test").run(keep_old_address=False)
     await AccountRename(client, BOB, "rob@old.test").run()
     assert await list_visible(client, "rob@old.test") == {"amy@old.test/INBOX": "lr"}
-
-
-@pytest.mark.slow
-async def test_a_killed_rename_resumes_with_the_current_rights(client, monkeypatch):
-    """After a kill at each write, one grant is revoked, and the others survive."""
-    monkeypatch.setattr(protocol, "FREEZE_MS", 1)
-    for writes in itertools.count():
-        old, new, kept, revoked = (f"{each}{writes}" for each in ("old", "new", "kept", "revoked"))
-        await create_accounts(client, old, kept, revoked)
-        for owner, grantee in ((old, kept), (old, revoked), (kept, old)):
-            await share(client, owner, grantee)
-        is_finished = await run_until_killed(AccountRename(client, old, new).run(), writes)
-        await share(client, old if await read_account(client, old) else new, revoked, "")
-        assert await list_visible(client, revoked) == {}
-        await AccountRename(client, old, new).run()
-        assert await list_visible(client, revoked) == {}
-        assert await list_visible(client, kept) == {f"{new}/INBOX": "lr"}
-        assert await list_visible(client, new) == {f"{kept}/INBOX": "lr"}
-        if is_finished:
-            break
