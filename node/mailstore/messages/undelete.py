@@ -16,6 +16,7 @@ from mailraft.node.mailstore.accounts.account_change import (
 )
 from mailraft.node.mailstore.errors import bad_field_error, check_reply_size, limit_reached_error
 from mailraft.node.mailstore.messages import expunge, messages
+from mailraft.node.mailstore.rights.commands import has_grants
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import common_pb2
 
@@ -34,11 +35,14 @@ def undelete(context: CommandContext, command: command_pb2.UndeleteMessages) -> 
     account = open_account(context, command)
     target = [account.edit_target_mailbox(command.target)] if command.HasField("target") else []
     rows, outcome = find(context.txn, account.prefix, context.now_ms, command)
+    inbox: list[record_pb2.MailboxRecord] = []
     for row in rows:
         message = record_pb2.MessageRecord()
         message.CopyFrom(row.message)
         del message.memberships[:]
         mailboxes = target or _find_original_mailboxes(account, row)
+        if not mailboxes:
+            mailboxes = inbox = inbox or [_edit_private_inbox(account)]
         messages.insert(
             account, message, mailboxes, quota_factor=None if command.ignore_quota else 1
         )
@@ -162,7 +166,16 @@ def _scan_expunged_since(
 def _find_original_mailboxes(
     account: AccountChange, row: record_pb2.ExpungedRecord
 ) -> list[record_pb2.MailboxRecord]:
-    """Return the former mailboxes of an expunged message that still exist, or else the INBOX."""
+    """Return the former mailboxes of an expunged message that still exist."""
     former = [account.edit_mailbox(membership.mailbox) for membership in row.message.memberships]
-    existing = [mailbox for mailbox in former if mailbox is not None]
-    return existing or [account.edit_mailbox_by_role(common_pb2.MAILBOX_ROLE_INBOX)]
+    return [mailbox for mailbox in former if mailbox is not None]
+
+
+def _edit_private_inbox(account: AccountChange) -> record_pb2.MailboxRecord:
+    """Return the INBOX for the mail of a deleted mailbox, unless that could expose the mail."""
+    inbox = account.edit_mailbox_by_role(common_pb2.MAILBOX_ROLE_INBOX)
+    if has_grants(account, inbox.mailbox):
+        raise bad_field_error(
+            "target: is required, because a message's mailbox was deleted and the INBOX is shared"
+        )
+    return inbox

@@ -56,6 +56,11 @@ def delete_grants(account: AccountChange, mailbox: int) -> None:
     editor.save()
 
 
+def has_grants(account: AccountChange, mailbox: int) -> bool:
+    """Return whether a mailbox has grants besides those for the whole account."""
+    return any(get_granted(each, mailbox) for each in _GrantEditor(account).read_mailbox_grantees())
+
+
 def _apply_change(
     editor: _GrantEditor, namesakes: _Namesakes, change: command_pb2.GrantChange
 ) -> None:

@@ -111,7 +111,9 @@ def _check_filter(scope: ReadScope, root: search_pb2.MessageFilter) -> None:
                 scope.require_id(condition.in_mailbox_id)
             case "uid_set":
                 scope.require_id(condition.uid_set.mailbox_id)
-            case _ if kind is not None and kind not in _MESSAGE_CONDITIONS:
+            case _ if kind is None or kind in _MESSAGE_CONDITIONS:
+                pass
+            case _:
                 _check_whole_account(scope, root)
 
 

@@ -36,6 +36,8 @@ def redact_messages(response: Any, delegate: Delegate) -> None:
         case delivery_pb2.AppendMessagesResponse():
             for appended in response.messages:
                 appended.thread_id = ""
+        case _:
+            pass
     for message in messages:
         message.thread_id = ""
         if len(message.memberships) > 1:  # The delegate can read at least one of them.

@@ -1357,7 +1357,8 @@ class UndeleteMessagesRequest(_message.Message):
     @_builtins.property
     def target(self) -> _message_pb2.MailboxTarget:
         """The mailbox into which the messages are restored. If absent, they return to their previous
-        mailboxes, or to the INBOX if those no longer exist.
+        mailboxes, or to the INBOX if those no longer exist. That fails with BAD_FIELD if the INBOX has
+        grants of its own.
         """
 
     def __init__(

@@ -7,16 +7,24 @@ from contextlib import closing
 import grpc
 import pytest
 
-from mailraft.client import AsyncClient, Client, NewMessage, errors
+from mailraft.client import Ack, AsyncClient, Client, NewMessage, errors
 from mailraft.client.ids import request_ids
 from mailraft.cluster.ops.certs import authority
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.rights.grants import list_grants
+from mailraft.node.server import NodeServer
 from mailraft.node.services.reading.query_runner import QueryRunner
 from mailraft.node.services.rights import guard, handlers
 from mailraft.node.services.watching import watch
 from mailraft.router.server import service
-from mailraft.v1 import batch_pb2, common_pb2, error_pb2, message_service_pb2_grpc, rights_pb2
+from mailraft.v1 import (
+    batch_pb2,
+    cluster_pb2,
+    common_pb2,
+    error_pb2,
+    message_service_pb2_grpc,
+    rights_pb2,
+)
 from mailraft.wire import feature_levels, limits, tokens
 from mailraft.wire.credentials import Credentials, Insecure, open_channel
 from mailraft.wire.rights import LETTERS
@@ -143,6 +151,26 @@ def test_grants_follow_their_mailbox_and_end_with_it(mail, owner):
     mail.delete_account(owner.name, force=True)
     mail.create_account(owner.name)
     assert bob.list_mailboxes(owner.name) == mail.list_rights(owner.name) == []
+
+
+def test_private_mail_is_not_undeleted_into_a_shared_inbox(mail, owner):
+    """The caller must choose the destination for the mail of a deleted mailbox."""
+    owner.grant(mail.get_mailbox(owner.name, "INBOX"), "lr")
+    mail.delete_mailbox(owner.name, owner.hidden.id, force=True)
+    with pytest.raises(errors.BadFieldError, match="INBOX is shared"):
+        mail.undelete_messages(owner.name, [owner.hidden.message])
+    assert mail.undelete_messages(owner.name, [owner.hidden.message], to=owner.target.id).messages
+
+
+def test_a_denial_is_reported_at_the_level_accepted(mail, owner, monkeypatch):
+    """Neither the write of a delegate nor a change of rights is acknowledged before its commit."""
+    policy = cluster_pb2.LevelPolicy(allow_accepted=True)
+    monkeypatch.setattr(NodeServer, "policy", lambda _: policy)
+    with pytest.raises(errors.RightsMissingError):
+        owner.grant(owner.shared, "lr").append(
+            owner.name, [PUBLIC], owner.shared.id, ack=Ack.ACCEPTED
+        )
+    assert mail.set_rights(owner.name, [make_grant(owner.shared.id, "")], ack=Ack.ACCEPTED)
 
 
 def test_counts_quota_and_attributes_stay_hidden(mail, owner):
