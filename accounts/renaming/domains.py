@@ -225,10 +225,15 @@ class _DomainRename:
 
     async def _create_new_names(self, plan: DomainPlan) -> list[AccountRename]:
         """Create the copies of all accounts and aliases, and return the renames of the accounts."""
-        client = self._client
+        client, moves_anyone = self._client, not plan.is_merger()
         renames = [
             AccountRename(
-                client, name, plan.rename(name), self._bar, self._operator, is_domain_rename=True
+                client,
+                name,
+                plan.rename(name),
+                self._bar,
+                self._operator,
+                moves_anyone=moves_anyone,
             )
             for name in (*plan.accounts, *plan.unreleased_accounts)
         ]

@@ -65,7 +65,7 @@ class AccountRename:
 
     `operator` is a client that may export passwords. `plan_aliases` returns the changes that point
     the aliases at the new account. It is called before and after the commit point.
-    With `is_domain_rename`, the rights of `anyone` are kept although the domain changes.
+    With `moves_anyone`, the rights of `anyone` are kept although the domain changes.
     """
 
     def __init__(
@@ -77,9 +77,9 @@ class AccountRename:
         operator: AsyncClient | None = None,
         plan_aliases: AliasPlanner = plan_no_aliases,
         *,
-        is_domain_rename: bool = False,
+        moves_anyone: bool = False,
     ) -> None:
-        self._is_domain_rename = is_domain_rename
+        self._moves_anyone = moves_anyone
         self._client, self.old, self.new, self._bar = client, old, new, bar
         self._operator, self._plan_aliases = operator or client, plan_aliases
         self._mark = SourceMark(new, run_id=secrets.token_hex(8))
@@ -362,7 +362,7 @@ class AccountRename:
                     copy,
                     mirror.mailbox_ids,
                     state,
-                    is_domain_rename=self._is_domain_rename,
+                    moves_anyone=self._moves_anyone,
                 )
                 await copy_settings(self._client, self._operator, source, copy, state)
                 self.notes += [each for each in notes if each not in self.notes]

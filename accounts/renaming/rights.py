@@ -40,16 +40,14 @@ async def copy_grants(
     mailbox_ids: Mapping[str, str],
     copy_state: str,
     *,
-    is_domain_rename: bool,
+    moves_anyone: bool,
 ) -> list[str]:
     """Give the copy the grants of `source`, and return notes for the operator.
 
     Like `copy_settings`, this raises StateMismatchError, and a repeated call continues.
     """
     old, new = source.account_id, copy.account_id
-    keeps_anyone = is_domain_rename or names.get_anyone_account(old) == names.get_anyone_account(
-        new
-    )
+    keeps_anyone = moves_anyone or names.get_anyone_account(old) == names.get_anyone_account(new)
     ids, wanted, notes = {"": "", **mailbox_ids}, {}, []
     for each in await _list_grants(client, source):
         if each.grantee.kind == common_pb2.GRANTEE_KIND_ANYONE and not keeps_anyone:

@@ -13,6 +13,7 @@ from mailraft.accounts.shares.errors import InvalidGrantError, UnknownGranteeErr
 from mailraft.accounts.shares.grantees import filter_current, find_grantee_account
 from mailraft.accounts.shares.pointers import add_pointer
 from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.accounts.shares.unfinished_copies import revoke_in_copy
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.v1 import common_pb2, rights_pb2
 from mailraft.v1.common_pb2 import Grantee, Principal
@@ -161,7 +162,7 @@ class AccessList:
             grants = [each for each in grants if each.mailbox_id]
         revoked = list(grants)
         while grants:
-            await self._write([build_revocation(each) for each in grants])
+            await self._write([RightsChange(grant=build_revocation(each)) for each in grants])
             if mailbox_id or self._dry_run:
                 break
             # A mailbox that was created in the meantime has inherited the grant of its parent.
@@ -204,9 +205,10 @@ class AccessList:
         except errors.AccountNotFoundError:  # A caller would take this for the owner's deletion.
             raise _build_unknown_error(names.format_identifier(grantee)) from None
 
-    async def _write(self, changes: Sequence[Grant | RightsChange]) -> None:
+    async def _write(self, changes: Sequence[RightsChange]) -> None:
         for batch in split_changes(() if self._dry_run else changes):
             await write_once(self._owner.set_rights, self._owner_id, batch)
+            await revoke_in_copy(self._client, self._owner_id, batch)
 
 
 async def _look_up(

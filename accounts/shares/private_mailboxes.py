@@ -10,6 +10,7 @@ from typing import Any
 
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.mailbox_pb2 import Mailbox
 
 
@@ -30,6 +31,15 @@ async def create_private_mailbox(
     except (errors.MailboxExistsError, errors.MailboxNotFoundError, errors.LimitReachedError):
         await write_once(client.delete_mailbox, account_id, created.id)
         raise
+
+
+def describe_exposure(account: Account) -> list[str]:
+    """Return a warning if mail that is added to the account's existing mailboxes may be shared."""
+    warning = (
+        f"{account.account_id} shares mailboxes, and their rights also apply to the added mail; "
+        f"see: mailraft share list {account.account_id}"
+    )
+    return [warning] if account.grants else []
 
 
 async def _has_grants(client: AsyncClient, account_id: str, mailbox_id: str) -> bool:

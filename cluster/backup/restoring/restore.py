@@ -15,6 +15,7 @@ from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.quota import put_back_quota, update_account_record
 from mailraft.accounts.copy.target import read_state
 from mailraft.accounts.documents import PASSWORDS, Operation, Treatment
+from mailraft.accounts.shares.private_mailboxes import describe_exposure
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
@@ -179,6 +180,7 @@ async def restore_account(
             dry_run=dry_run,
             on_progress=on_progress,
         )
+        notes += describe_exposure(live) if result.appended else []
         if result.mailboxes or not same:
             notes += await call_store(store, describe_omitted_rights, snapshot)
         return replace(result, notes=[*result.notes, *notes])

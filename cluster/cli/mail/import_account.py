@@ -13,6 +13,7 @@ from typing import cast
 from mailraft.accounts.management import ensure_account
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.accounts.shares.private_mailboxes import describe_exposure
 from mailraft.client import AsyncClient
 from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
 from mailraft.cluster.cli.output import print_warnings
@@ -115,6 +116,8 @@ async def import_account(
                     document_file=None if options.mailbox else document_file,
                     uidl_options=options.uidl_options,
                 )
+                if importer.report.imported:
+                    importer.report.notes += describe_exposure(await writer.get_account(account))
                 target = ImportAccount(client, account, import_state, importer.report)
                 await _import_rights(target, importer, options)
             except (errors.MailraftError, ClusterError, asyncio.CancelledError):

@@ -55,6 +55,7 @@ async def undelete(
 
     Example: mailraft mail undelete alice --since 2026-11-24T12:00:00Z
     """
+    from mailraft.accounts.shares.private_mailboxes import describe_exposure
     from mailraft.accounts.undelete.plan import plan_undelete
     from mailraft.accounts.undelete.restore import run_undelete
 
@@ -72,7 +73,7 @@ async def undelete(
         with show_progress("undeleted", len(ids), in_bytes=False) as bar:
             ids = await run_undelete(session.client, plan, bar)
     _print_plan(session, plan, ids, dry_run=dry_run)
-    print_warnings(plan.warnings)
+    print_warnings([*plan.warnings, *(describe_exposure(plan.account) if ids else ())])
     if skipped := len(plan.messages) - len(ids):
         print_warnings([f"{skipped} messages have expired or were restored in the meantime"])
     raise typer.Exit(ExitCode.OK if ids or plan.missing else ExitCode.NOT_FOUND)

@@ -33,6 +33,8 @@ async def test_a_killed_rename_resumes_with_the_current_rights(client, monkeypat
         is_finished = await run_until_killed(AccountRename(client, old, new).run(), writes)
         await share(client, old if await read_account(client, old) else new, revoked, "")
         assert await list_visible(client, revoked) == {}
+        if await read_account(client, new):
+            assert revoked not in [each.grantee.name for each in await client.list_rights(new)]
         await AccountRename(client, old, new).run()
         assert await list_visible(client, revoked) == {}
         assert await list_visible(client, kept) == {f"{new}/INBOX": "lr"}
@@ -52,3 +54,12 @@ async def test_all_members_of_a_group_are_renamed_at_once(client):
     await domains.rename_domain(client, "old.test", "new.test", drop_old_addresses=True)
     for owner, grantee in itertools.pairwise(each.replace("old", "new") for each in users):
         assert set(await list_visible(client, grantee)) == {"team@new.test/INBOX", f"{owner}/INBOX"}
+
+
+async def test_a_merger_of_domains_removes_the_rights_of_anyone(client):
+    """The users whom the new domain already has gain nothing."""
+    await create_accounts(client, "ann@old.test", "eve@new.test")
+    await share(client, "ann@old.test", "anyone")
+    result = await domains.rename_domain(client, "old.test", "new.test")
+    assert await client.list_rights("ann@new.test") == []
+    assert "anyone" in result.notes[0]
