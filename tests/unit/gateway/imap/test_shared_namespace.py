@@ -196,8 +196,9 @@ async def test_leaving_a_group_applies_at_once(users: SharingUsers) -> None:
     async with (
         connect_client(users.port, "bob") as idler,
         connect_client(users.port, "bob") as reader,
+        connect_client(users.port, "bob") as author,
     ):
-        for each in (idler, reader):
+        for each in (idler, reader, author):
             await each.ok(f"SELECT {TEAM}")
             await each.ok("FETCH 1 FLAGS")
         idler.send("i IDLE\r\n")
@@ -205,7 +206,7 @@ async def test_leaving_a_group_applies_at_once(users: SharingUsers) -> None:
         await users.bob.ok("NOTIFY SET (SUBSCRIBED (MailboxName))")
         group = await groups.get_group(users.mail, "sales")
         await groups.remove_members(users.mail, group, ["bob"], SharingPolicy())
-        assert (await reader('APPEND INBOX CATENATE (URL ";uid=1")'))[0].startswith("NO [BADURL")
+        assert (await author('APPEND INBOX CATENATE (URL ";uid=1")'))[0].startswith("NO [BADURL")
         assert await reader("FETCH 1 FLAGS") == [ACCESS_LOST]
         assert await idler.read_line() == ACCESS_LOST
         assert await users.bob.read_line() == f'* LIST (\\NonExistent) "/" "{TEAM}"'
