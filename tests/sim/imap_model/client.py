@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from tests.sim.imap_model.model import Flags, ModelReport
+from tests.sim.imap_model.model import FaultError, Flags, Mailbox, ModelReport
 
 from imap_client import ImapTestClient
 from imap_gateway import PASSWORD
@@ -199,6 +199,28 @@ class ModelClient:
         self._report.check(line, f"{self.name}: the connection ended without BYE")
         self._apply(line, expunges_allowed=True)
         return line
+
+    async def receive_updates(self, mailbox: Mailbox) -> None:
+        """In IDLE or with NOTIFY, wait until the view equals the model, and then end any IDLE."""
+        if self.idling or self.push == "NOTIFY":
+            while differences := self.find_differences(mailbox):
+                try:
+                    await self.receive()
+                except TimeoutError:
+                    raise FaultError(f"{self.name} got no update: {differences}") from None
+            if self.idling:
+                await self.stop_idle()
+
+    def find_differences(self, mailbox: Mailbox) -> list[str]:
+        """Describe how the client's view contradicts a mailbox of the model."""
+        expected = mailbox.flags_by_uid()
+        if len(self.view) != len(expected):
+            return [f"{len(self.view)} messages instead of {len(expected)}"]
+        return [
+            f"{entry} instead of UID {uid} with {set(flags)}"
+            for entry, (uid, flags) in zip(self.view, expected.items(), strict=True)
+            if entry.uid not in (0, uid) or entry.flags not in (None, flags)
+        ]
 
     def _apply(self, line: str, *, expunges_allowed: bool) -> None:
         self._log.append(f"{self.name} S: {line:.200}")

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from tests.sim.imap_model.client import ModelClient, expand, find_number, parse_flags
 from tests.sim.imap_model.model import (
     DELETED,
-    FaultError,
     Flags,
     Mailbox,
     Membership,
@@ -120,28 +119,13 @@ class Scenario:
             await client.connect(self._random.choice(self._ports), self._account)
         if not client.mailbox:
             await self._select(client)
-        elif client.idling or client.push == "NOTIFY":
-            while differences := self._find_differences(client):
-                try:
-                    await client.receive()
-                except TimeoutError:
-                    raise FaultError(f"{client.name} got no update: {differences}") from None
-            if client.idling:
-                await client.stop_idle()
+        else:
+            await client.receive_updates(self._mailboxes[client.mailbox])
         return client
 
-    def _find_differences(self, client: ModelClient) -> list[str]:
-        expected = self._mailboxes[client.mailbox].flags_by_uid()
-        if len(client.view) != len(expected):
-            return [f"{len(client.view)} messages instead of {len(expected)}"]
-        return [
-            f"{entry} instead of UID {uid} with {set(flags)}"
-            for entry, (uid, flags) in zip(client.view, expected.items(), strict=True)
-            if entry.uid not in (0, uid) or entry.flags not in (None, flags)
-        ]
-
     def _check_view(self, client: ModelClient) -> None:
-        self._report.check_equal(self._find_differences(client), [], f"the view of {client.name}")
+        differences = client.find_differences(self._mailboxes[client.mailbox])
+        self._report.check_equal(differences, [], f"the view of {client.name}")
         self._report.check(all(entry.uid for entry in client.view), "a UID was not sent")
 
     def _choose_messages(self, client: ModelClient) -> tuple[str, str, list[int]]:
@@ -264,7 +248,8 @@ class Scenario:
         for uid in mailbox.filter_existing(uids):
             if mailbox.messages[uid].deleted:
                 del mailbox.messages[uid]
-        self._report.check_equal(self._find_differences(client), [], f"the view of {client.name}")
+        differences = client.find_differences(self._mailboxes[client.mailbox])
+        self._report.check_equal(differences, [], f"the view of {client.name}")
 
     async def _close(self, client: ModelClient) -> None:
         await self._synchronize(client)
