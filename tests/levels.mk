@@ -9,10 +9,10 @@ NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum 
 	runbooks alerts doctor setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions \
 	sim split-sim disasters account-model readers sieve-faults imap-model imap-dovecot sieve-dovecot go-example \
 	read-your-writes query-model search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants \
-	fetch-responses
+	fetch-responses sharing-model acl-dovecot
 
 # These need containers, a large server, or the source code of another project.
-RELEASE_SUITES := hosts ceph object-lock imaptest sieve-suite sieve-distributions
+RELEASE_SUITES := hosts ceph object-lock imaptest acl-james sieve-suite sieve-distributions
 
 # Each slice is a part of a nightly suite that takes about a minute, with fixed seeds. CI runs one
 # of them. A comma separates the suite from its variables.
@@ -25,6 +25,7 @@ SLICES := \
 	fuzz-native,INPUTS=2000 \
 	query-model,MINUTES=0,SEED=2 \
 	imap-model,MINUTES=0,SEED=1 \
+	acl-dovecot,MINUTES=0,SEED=2 \
 	account-model,MINUTES=0,SEED=1,COMMANDS=6
 
 # The hash of the commit chooses the slice, so a failure can be repeated. SLICE_NUMBER overrides it.
@@ -53,7 +54,7 @@ test-slice: $(VENV) ## run the short part of the nightly tests that the commit c
 	@$(MAKE) $(subst $(comma), ,$(word $(SLICE_NUMBER),$(SLICES)))
 
 .PHONY: test-release
-test-release: $(VENV) ## run all three levels before a release (IMAPTEST, PIGEONHOLE, CHECKOUTS)
+test-release: $(VENV) ## run all three levels before a release (IMAPTEST, JAMES, PIGEONHOLE, CHECKOUTS)
 	@$(call run_suites,test-commit test-nightly $(RELEASE_SUITES))
 
 .PHONY: test-all

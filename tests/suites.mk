@@ -183,6 +183,11 @@ imaptest: $(VENV) ## run the scripted tests of Dovecot's imaptest (IMAPTEST=path
 	@[ -n "$$IMAPTEST" ] || { echo "usage: make imaptest IMAPTEST=path/to/src/imaptest" >&2; exit 2; }
 	@$(PYTEST) tests/compat/mail_clients/test_imaptest.py -s --tb=short
 
+.PHONY: acl-james
+acl-james: $(VENV) ## run the ACL and sharing scripts of Apache James (JAMES=path of a checkout)
+	@[ -n "$$JAMES" ] || { echo "usage: make acl-james JAMES=path/to/james-project" >&2; exit 2; }
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.compat.james.run "$$JAMES"
+
 .PHONY: sieve-suite
 sieve-suite: $(VENV) ## run the Sieve test suite of Pigeonhole (PIGEONHOLE=path of a checkout)
 	@[ -n "$$PIGEONHOLE" ] || { echo "usage: make sieve-suite PIGEONHOLE=path/to/checkout" >&2; exit 2; }
@@ -242,6 +247,14 @@ imap-model: $(VENV) ## check random IMAP clients on two gateways against a model
 .PHONY: imap-dovecot
 imap-dovecot: $(VENV) ## compare the responses to random IMAP commands with Dovecot (root; MINUTES, SEED)
 	@$(BIN)/python -m tests.compat.dovecot.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: sharing-model
+sharing-model: $(VENV) ## check users who share mailboxes against a model, with kills and splits (MINUTES, SEED)
+	@$(BIN)/python -m tests.sim.imap_model.sharing.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+
+.PHONY: acl-dovecot
+acl-dovecot: $(VENV) ## compare random commands on shared mailboxes with Dovecot's ACL plugin (root; MINUTES, SEED)
+	@$(BIN)/python -m tests.compat.dovecot.run --acl --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: sieve-dovecot
 sieve-dovecot: $(VENV) ## compare generated Sieve scripts with sieve-test (CORPUS=a:b, SCRIPTS, SEED0)

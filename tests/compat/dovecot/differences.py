@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
@@ -24,6 +24,8 @@ class Mismatch:
     key: tuple[Any, ...]
     mailraft_facts: Facts
     dovecot_facts: Facts
+    # These are the user's rights in Dovecot on any selected mailbox, and then on each named one.
+    rights: Sequence[str] = ()
 
     @property
     def mailraft(self) -> Any:
@@ -186,6 +188,8 @@ INTENDED = (
 )
 
 
-def find_intended_difference(mismatch: Mismatch) -> Difference | None:
+def find_intended_difference(
+    mismatch: Mismatch, intended: Sequence[Difference] = INTENDED
+) -> Difference | None:
     """Return the intended difference that covers the mismatch, or None if it is a fault."""
-    return next((each for each in INTENDED if each.covers and each.covers(mismatch)), None)
+    return next((each for each in intended if each.covers and each.covers(mismatch)), None)

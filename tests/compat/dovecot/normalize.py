@@ -71,6 +71,29 @@ class Normalizer:
         return collected | {("EXISTS",): self.exists}
 
 
+class RightsNormalizer(Normalizer):
+    """A Normalizer for shared mailboxes, which also reports the flags that a user may change.
+
+    It omits the names that are only levels of the hierarchy, since LIST * may or may not list them.
+    """
+
+    def extract_facts(self, response: Response) -> Facts:
+        facts = {
+            key: value
+            for key, value in super().extract_facts(response).items()
+            if key[0] != "LIST" or {"\\Noselect", "\\NonExistent"}.isdisjoint(value)
+        }
+        for code in response.untagged_codes:
+            if code[:1] == ["PERMANENTFLAGS"]:
+                facts["PERMANENTFLAGS",] = sorted(each for each in code[1] if each[0] == "\\")
+        return facts
+
+
+def _normalize_rights(rights: str) -> str:
+    """Sort rights, without the obsolete and the site-defined ones (RFC 4314 section 2.1)."""
+    return "".join(sorted(set(rights) - set("cd0123456789")))
+
+
 def _pairs(items: list[Any]) -> list[tuple[str, Any]]:
     pairs = zip(items[::2], items[1::2], strict=True)
     return [(name.upper(), True if name in _OPAQUE_ITEMS else value) for name, value in pairs]
@@ -103,11 +126,26 @@ def _data_facts(data: list[Any]) -> Facts:
             return {("ESEARCH",): by_uid} | {
                 ("ESEARCH", item): expand(value) for item, value in _pairs(items[by_uid:])
             }
+        case ["ACL" | "MYRIGHTS" | "LISTRIGHTS", *_]:
+            return _rights_facts(data)
         case ["SEARCH", *numbers]:
             return {("SEARCH",): sorted(map(int, numbers))}
         case ["FLAGS", _] | [_, "RECENT"]:
             return {}  # A server may or may not list keywords that are no longer in use.
     return {(data[0],): data[1:]}
+
+
+def _rights_facts(data: list[Any]) -> Facts:
+    match data:
+        case ["ACL", name, *entries]:
+            pairs = zip(entries[::2], map(_normalize_rights, entries[1::2]), strict=True)
+            return {("ACL", name, identifier): rights for identifier, rights in pairs if rights}
+        case ["MYRIGHTS", name, rights]:
+            return {("MYRIGHTS", name): _normalize_rights(rights)}
+        case ["LISTRIGHTS", name, identifier, required, *optional]:
+            groups = sorted(filter(None, map(_normalize_rights, optional)))
+            return {("LISTRIGHTS", name, identifier): [_normalize_rights(required), *groups]}
+    raise ValueError(f"invalid response {data}")
 
 
 def _fetch_facts(number: int, items: list[Any]) -> Facts:

@@ -11,14 +11,16 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.compat.dovecot.acl_comparison import start_acl_comparison
 from tests.compat.dovecot.comparison import start_comparison
 from tests.compat.dovecot.server import find_unavailable_reason
 
 
-async def _run(seed: int, minutes: float, verbose: bool) -> int:
+async def _run(seed: int, minutes: float, verbose: bool, acl: bool) -> int:
     print(f"seed {seed}", flush=True)
+    start = start_acl_comparison if acl else start_comparison
     with tempfile.TemporaryDirectory() as directory:
-        async with start_comparison(Path(directory)) as comparison:
+        async with start(Path(directory)) as comparison:
             report, end_s = comparison.report, time.monotonic() + 60 * minutes
             for sessions in itertools.count(1):
                 known = len(report.faults)
@@ -42,11 +44,12 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=1.0, help="0 runs a single session")
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9))
     parser.add_argument("--verbose", action="store_true", help="print every command")
+    parser.add_argument("--acl", action="store_true", help="let several users share mailboxes")
     options = parser.parse_args()
     if reason := find_unavailable_reason():
         print(reason, file=sys.stderr)
         return 2
-    return asyncio.run(_run(options.seed, options.minutes, options.verbose))
+    return asyncio.run(_run(options.seed, options.minutes, options.verbose, options.acl))
 
 
 if __name__ == "__main__":

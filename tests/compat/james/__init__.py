@@ -1,0 +1,1 @@
+"""Runs the ACL and sharing scripts of Apache James, which are read from a checkout."""
