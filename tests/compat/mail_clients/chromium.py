@@ -71,12 +71,15 @@ class Chromium:
         self._retry(lambda: _send(f"{self._find(selector)}/value", {"text": text}))
 
     def wait_for_text(self, selector, text):
+        """Wait until an element shows a text, and return all of its text."""
+
         def check():
             actual = _send(f"{self._find(selector)}/text")
             if text not in actual:
                 raise WebDriverError(f"{selector} shows {actual!r} instead of {text!r}")
+            return actual
 
-        self._retry(check)
+        return self._retry(check)
 
     @contextmanager
     def enter_frame(self, selector):
