@@ -94,8 +94,8 @@ bench: $(VENV) ## list the benchmarks, or run one (NAME=benchmark; QUICK=1 for a
 
 # `make NAME` is short for `make bench NAME=NAME`.
 BENCHMARKS := bulk cold compare failover growth imap imap-first-syncs imap-growth imap-idle \
-	imap-large-messages imap-million import large load mailbox-size micro placement pop3 profile \
-	query rehearse scale search sieve tradeoffs witness written
+	imap-large-messages imap-million imap-shared-lists import large load mailbox-size micro \
+	placement pop3 profile query rehearse scale search sieve tradeoffs witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@

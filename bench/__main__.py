@@ -21,6 +21,7 @@ BENCHES = {
     "imap-idle": ("imap.idle", "memory and CPU time of 5,000 connections in IDLE"),
     "imap-large-messages": ("imap.large_messages", "memory for 64 incoming messages of 45 MB"),
     "imap-million": ("imap.million", "opening a mailbox of a million messages over IMAP"),
+    "imap-shared-lists": ("imap.shared_lists", "LIST with the mailboxes of 1, 10 and 100 owners"),
     "import": ("importing", "import 100,000 messages from a Maildir, with two interruptions"),
     "large": ("large", "memory use of ten concurrent uploads of 50 MiB"),
     "load": ("load", "a Locust load test that verifies the final message count"),
