@@ -26,6 +26,7 @@ from mailraft.gateway.imap.mailbox.indexes import MailboxIndexCache
 from mailraft.gateway.imap.mailbox.recent import MailboxKey, RecentTracker
 from mailraft.gateway.imap.mailbox.selected import SelectedMailbox
 from mailraft.gateway.imap.sharing.namespaces import UserNamespaces
+from mailraft.gateway.imap.sharing.outages import OwnerOutages
 from mailraft.gateway.imap.sharing.watches import WatchedAccounts, WatchPool
 from mailraft.gateway.imap.untagged import MailboxSession, Notifier
 from mailraft.gateway.listeners.peer import RemoteClient, get_peer
@@ -93,6 +94,7 @@ class ImapServerState:
         default_factory=WeakValueDictionary
     )
     downloads: DownloadBudget = field(default_factory=DownloadBudget)
+    outages: OwnerOutages = field(default_factory=OwnerOutages)
 
 
 class ImapConnection(MailboxSession):
@@ -158,7 +160,7 @@ class ImapConnection(MailboxSession):
         shared = self.shared
         self.personal = AccountContext(shared.mail, self.account, self.incarnation, shared.recent)
         shares = shared.shares.for_user(self.account, self.incarnation)
-        self.namespaces = UserNamespaces(shared.mail, self.personal, shares)
+        self.namespaces = UserNamespaces(shared.mail, self.personal, shares, shared.outages)
         watch = self.shared.watching.watch(self.account, self.incarnation, self)
         self._resources.enter_context(watch)
 

@@ -12,6 +12,7 @@ from mailraft.accounts.shares.received import SharedAccount, UserShares
 from mailraft.client import AsyncClient
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
 from mailraft.gateway.imap.mailbox.context import AccountContext
+from mailraft.gateway.imap.sharing.outages import OwnerOutages
 from mailraft.gateway.imap.sharing.owner import SharedContext
 from mailraft.gateway.mailboxes import lookup, names
 from mailraft.gateway.mailboxes.imap_errors import NoError, create_permission_error
@@ -29,8 +30,14 @@ def format_prefix(root: str, owner_id: str) -> str:
 class UserNamespaces:
     """The personal namespace of a logged-in user, and the namespace of the other owners."""
 
-    def __init__(self, client: AsyncClient, personal: AccountContext, shares: UserShares) -> None:
-        self._client, self.personal, self.shares = client, personal, shares
+    def __init__(
+        self,
+        client: AsyncClient,
+        personal: AccountContext,
+        shares: UserShares,
+        outages: OwnerOutages,
+    ) -> None:
+        self._client, self.personal, self.shares, self.outages = client, personal, shares, outages
 
     async def read_root(self) -> str:
         """Return the first level of the names of shared mailboxes."""

@@ -144,9 +144,9 @@ async def read_listing(namespaces: UserNamespaces, owner: SharedContext) -> Owne
     """Read the mailboxes of one owner in bounded time, and save their names for an outage."""
     tree = None
     with suppress(MailraftError, TimeoutError):
-        async with asyncio.timeout(OWNER_TIMEOUT_S):
+        async with namespaces.outages.limit_wait(owner.account):
             tree = await owner.read_tree()
-            await namespaces.shares.remember_names(owner.share, list(tree.by_path))
+        await namespaces.shares.remember_names(owner.share, list(tree.by_path))
     return OwnerListing(owner, tree)
 
 

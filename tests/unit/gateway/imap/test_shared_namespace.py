@@ -12,7 +12,7 @@ from intercepted_calls import intercept_calls, record_calls
 from mailraft.accounts.shares import groups
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.gateway.common import watching
-from mailraft.gateway.imap.sharing import tree
+from mailraft.gateway.imap.sharing import outages
 from shared_mailboxes import ACCESS_LOST, MAIL, TEAM, SharingUsers
 
 INBOX_ONLY = ['* LIST (\\HasNoChildren) "/" "INBOX"']
@@ -88,7 +88,7 @@ async def test_list_survives_an_owner_that_does_not_answer(
     """LIST warns, and shows the last known names without counts."""
     await users.grant("lr")
     [listed] = await users.bob.ok(f'LIST "" {TEAM}')
-    monkeypatch.setattr(tree, "OWNER_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(outages, "OWNER_TIMEOUT_S", 0.01)
 
     async def hang(request) -> None:
         if request.account_id == "alice":
@@ -96,6 +96,10 @@ async def test_list_survives_an_owner_that_does_not_answer(
 
     with intercept_calls(hang):
         warning, *others = await users.bob.ok(f'LIST "" {TEAM} RETURN (STATUS (MESSAGES) MYRIGHTS)')
+        monkeypatch.setattr(outages, "OWNER_TIMEOUT_S", 3600)  # A second full wait would hang.
+        assert await users.bob.ok(f'LIST "" {TEAM}') == [warning, listed]
+    monkeypatch.setattr(outages, "SHORT_TIMEOUT_S", 3600)
+    assert await users.bob.ok(f'LIST "" {TEAM}') == [listed]
     assert warning.startswith("* NO [UNAVAILABLE]")
     assert others == [listed]
     with record_calls() as calls:
