@@ -11,6 +11,9 @@ from typing import Final
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
+from mailraft.accounts.queue.entries import MOVE_KIND
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.accounts.shares.senders import list_delegated_senders
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.identity import create_resolver
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
@@ -23,6 +26,7 @@ from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import ImapOptions, ImapSettings
+from mailraft.gateway.imap.sharing.pending_moves import PendingMoveHandler
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.listeners.group import ListenerGroup
@@ -41,6 +45,7 @@ from mailraft.gateway.pop3.server import Pop3Server
 from mailraft.gateway.pop3.settings import Pop3Options
 from mailraft.gateway.postfix.maps import SocketmapServer
 from mailraft.gateway.postfix.sasl import SaslServer
+from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.gateway.queue.service import WorkQueue
 from mailraft.gateway.quota.policy import OVER_QUOTA_ACTION, QuotaPolicyServer
 from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
@@ -104,6 +109,7 @@ class GatewayOptions:
     quota_grace: QuotaGrace = NO_GRACE
     imap_options: ImapOptions | None = None
     managesieve_options: ManageSieveOptions | None = None
+    share_across_domains: bool = False
 
     def get_imap_options(self) -> ImapOptions:
         """Return the options of IMAP. Raises ValueError if they are given in both ways."""
@@ -148,6 +154,7 @@ class Gateway:
         self._readiness = ReadinessProbe(mail)
         self._monitor_task: asyncio.Task[None] | None = None
         self._learning: SpamLearning | None = None
+        self._imap_server: ImapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
         self._imap, self._managesieve = (
             options.get_imap_options(),
@@ -169,6 +176,7 @@ class Gateway:
         self._spools = SpoolBudget(options.mails_max)  # LMTP and APPEND share one budget.
         self._filtering = options.filtering or FilterOptions(options.name)
         self._queue = WorkQueue(mail, self._metrics, self._filtering.log_name)
+        self._queue.register(MOVE_KIND, PendingMoveHandler(mail), QueuePolicy())
         outgoing = options.outgoing or OutgoingPolicy(options.name)
         self._outbox = Outbox(self._queue, self._spools, outgoing, options.smtp_relay)
         self._filter = MailFilter(mail, self._filtering, self._outbox, self._spools, self._metrics)
@@ -199,7 +207,7 @@ class Gateway:
                 self._client, self._queue, options.rspamd, self._metrics, self._filtering.log_name
             )
         lessons = self._learning.recorder if self._learning else None
-        imap = ImapServer(
+        imap = self._imap_server = ImapServer(
             self._client,
             logins,
             self._imap,
@@ -208,6 +216,7 @@ class Gateway:
             lessons=lessons,
             sessions=self._sessions,
             watching=self._session_control.watching,
+            sharing=SharingPolicy(options.domains, options.share_across_domains),
         )
         warnings = QuotaWarnings(
             self._client,
@@ -250,6 +259,7 @@ class Gateway:
             sessions=self._sessions,
             sieve_limits=self._filtering.limits,
         )
+        maps = SocketmapServer(addresses, partial(list_delegated_senders, self._client))
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
             "imaps": (self._imap.tls_address, imap.serve),
             "imap": (self._imap.address, imap.serve),
@@ -257,12 +267,13 @@ class Gateway:
             "pop3": (options.pop3.address, pop3.serve),
             "managesieve": (self._managesieve.address, managesieve.serve),
             "lmtp": (options.lmtp, lmtp.serve),
-            "postfix_maps": (options.postfix_maps, SocketmapServer(addresses).serve),
+            "postfix_maps": (options.postfix_maps, maps.serve),
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
             "postfix_policy": (options.postfix_policy, policy.serve),
         }
         bound_addresses = await self._listeners.open(listeners)
         self._session_control.start([address for address, _ in listeners.values()], options.domains)
+        self._session_control.sweep_groups(logins.groups)
         self._queue.start()
         return bound_addresses
 
@@ -303,3 +314,5 @@ class Gateway:
         for backend in self._options.logins.external_backends:
             await backend.close()
         await self._session_control.close()
+        if self._imap_server is not None:
+            await self._imap_server.close()
