@@ -26,8 +26,6 @@ from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import common_pb2
 from mailraft.wire import rights
 
-# A move from another account records its intent atomically with the appended copies.
-MOVE_PREFIX = "queue/move/"
 _REMOVE = rights.READ | rights.MARK_DELETED | rights.EXPUNGE
 _INBOX = pb.Target(role=common_pb2.MAILBOX_ROLE_INBOX)
 _RENAME_FIELDS = frozenset({"account_id", "mailbox", "parent", "name", "if_object", "if_in_state"})
@@ -89,8 +87,8 @@ def _check_append(scope: _WriteScope, command: pb.Append) -> None:
             raise owner_only_error("choose the UID of a message")
     if command.ignore_quota or command.quota_grace_bytes:
         raise owner_only_error("exceed the quota")
-    if not all(each.name.startswith(MOVE_PREFIX) for each in command.document_changes):
-        raise owner_only_error(f"append with documents outside {MOVE_PREFIX}")
+    if not all(each.name.startswith(rights.MOVE_PREFIX) for each in command.document_changes):
+        raise owner_only_error(f"append with documents outside {rights.MOVE_PREFIX}")
 
 
 def _check_upload(
