@@ -10,6 +10,7 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from tests.sim.imap_model.model import Mailbox
 from tests.sim.imap_model.sharing import accounts
@@ -18,6 +19,7 @@ from tests.sim.imap_model.sharing.rights import set_rights
 from tests.sim.imap_model.sharing.site import DEADLINE_S
 from tests.sim.imap_model.sharing.world import UserSession, World, count_subjects
 
+from mailraft.client import Consistency
 from mailraft.v1.common_pb2 import UidSet
 
 
@@ -188,8 +190,10 @@ async def _conclude(world: World, move: Move, *, succeeded: bool, copies_max: in
 async def _remove_copies(world: World, move: Move, *, succeeded: bool, copies_max: int) -> None:
     """Wait for the queue, check the number of copies, and remove them to keep mailboxes small."""
     mail, report = world.site.mail, world.report
+    # The client's session may remember an earlier account of this name.
+    list_entries = partial(mail.list_documents, consistency=Consistency.LEASE)
     async with asyncio.timeout(DEADLINE_S):
-        while [each async for each in mail.list_documents(move.target.owner.name, "queue/")]:  # noqa: ASYNC110
+        while [each async for each in list_entries(move.target.owner.name, "queue/")]:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
     left, copied = await _count_copies(world, move)
     report.check(not (succeeded and left), "MOVE succeeded, but left messages behind")
