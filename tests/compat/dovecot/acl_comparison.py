@@ -122,7 +122,7 @@ class AclComparison:
             mismatch = Mismatch(command, False, key, mailraft, dovecot, rights)
             if mismatch.mailraft == mismatch.dovecot:
                 continue
-            difference = find_intended_difference(mismatch, (*INTENDED, *DIVERGING))
+            difference = find_intended_difference(mismatch, (*DIVERGING, *INTENDED))
             if difference is None:
                 self.report.faults.append(
                     f"{place}: {command!r} with the rights {rights}\n  {key}\n"

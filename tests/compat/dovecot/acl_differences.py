@@ -107,6 +107,15 @@ INTENDED = (
 # After one of these, the servers have different contents, so the session ends.
 DIVERGING = (
     Difference(
+        "STORE FLAGS changes nothing if the user may set none of its flags",
+        "RFC 4314 section 4 allows that. Dovecot still clears the flags that the user may change.",
+        lambda entry: (
+            " FLAGS" in entry.command
+            and _is_refused_write(entry)
+            and not set("stw").isdisjoint(entry.rights[0])
+        ),
+    ),
+    Difference(
         "DELETE needs only the right x",
         "RFC 4314 section 4 says so. Dovecot fails unless it may also expunge the messages.",
         lambda entry: (
