@@ -64,6 +64,9 @@ class Chromium:
     def open(self, url):
         _send(f"{self._url}/url", {"url": url})
 
+    def delete_cookies(self):
+        _send(f"{self._url}/cookie", method="DELETE")
+
     def click(self, selector):
         self._retry(lambda: _send(f"{self._find(selector)}/click", {}))
 

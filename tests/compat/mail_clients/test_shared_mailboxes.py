@@ -113,9 +113,7 @@ def share_folder(browser, url):
     browser.type(".ui-dialog #acluser", BOB)
     browser.click(".ui-dialog .mainaction")  # The rights to read are preselected.
     browser.wait_for_text("#acltable", BOB)
-    browser.open(url)
-    browser.click("#taskmenu a.logout")
-    browser.wait_for_text("#messagestack", "successfully terminated")
+    browser.delete_cookies()
 
 
 def read_newest_message(browser, url, folder, subject, text):
@@ -143,7 +141,7 @@ def read_and_reply(browser, url):
     browser.wait_for_text("#identities-table", TEAM)
 
     read_newest_message(browser, url, f"Shared/{TEAM}/INBOX", "Question", "When do you open?")
-    browser.click("#layout-content a.reply:not(.disabled)")
+    browser.click("#toolbar-menu a.reply:not(.disabled)")
     browser.type("#composebody", "We open at nine.")
     browser.click(".formbuttons .send")
     browser.wait_for_text("#messagestack", "sent successfully")
