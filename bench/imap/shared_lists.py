@@ -14,6 +14,9 @@ from bench.harness import local_cluster, percentile
 from bench.imap import measure
 from bench.imap.client import DEADLINE_S, RawImapClient
 from bench.logins import create_login
+from mailraft.accounts.shares.grants import AccessList
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.client import AsyncClient
 from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.common.concurrency import run_concurrently
 from mailraft.v1 import cluster_pb2
@@ -23,7 +26,7 @@ OWNERS = 100
 # With five nodes, one shard can lose all three replicas while another keeps its majority.
 NODES, SHARDS = 5, 10
 FOLDERS = ("INBOX", "Sent", "Drafts", "Trash", "Archive")
-REPEATS, ROW_S = 50, 5.0  # A measurement ends at whichever limit it reaches first.
+REPEATS, ROW_S = 20, 7.0  # A measurement ends at whichever limit it reaches first.
 _LIST = 'LIST "" *'
 
 
@@ -49,10 +52,13 @@ def _generate_names(cluster_map: cluster_pb2.ClusterMap, shards: Collection[int]
             yield name
 
 
-def _share(address: str, owner: str, grantees: Sequence[str]) -> None:
-    with closing(RawImapClient(address, owner)) as imap:  # The login creates the mailboxes.
-        for folder, grantee in itertools.product(FOLDERS, grantees):
-            imap.run_command(f"SETACL {folder} {grantee} lrs")
+async def _create_owner(mail: AsyncClient, owner: str, grantees: Sequence[str]) -> None:
+    await mail.create_account(owner)
+    for folder in FOLDERS[1:]:
+        await mail.create_mailbox(owner, folder)
+    access = AccessList(mail, owner, (await mail.get_account(owner)).incarnation, SharingPolicy())
+    for grantee in grantees:
+        await access.change("", grantee, "lrs")
 
 
 def _time_lists(imap: RawImapClient, owners: int) -> list[str]:
@@ -80,10 +86,12 @@ async def _table(count: int) -> list[str]:
         users = {owners: next(names) for owners in sorted({0, 1, count // 10, count})}
         owners = [next(_generate_names(cluster.map, [shard])), *itertools.islice(names, count - 1)]
         async with cluster.client(deadline_s=DEADLINE_S) as mail:
-            accounts = (*users.values(), *owners)
-            await run_concurrently((partial(create_login, mail, each) for each in accounts), 16)
-        for position, owner in enumerate(owners):
-            _share(address, owner, [user for size, user in users.items() if position < size])
+            await asyncio.gather(*(create_login(mail, each) for each in users.values()))
+            creations = (
+                partial(_create_owner, mail, owner, [users[size] for size in users if rank < size])
+                for rank, owner in enumerate(owners)
+            )
+            await run_concurrently(creations, 8)
         with ExitStack() as stack:
             clients = {
                 size: stack.enter_context(closing(RawImapClient(address, user)))
