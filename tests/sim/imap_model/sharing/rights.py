@@ -157,7 +157,9 @@ async def change_membership(world: World, _: UserSession) -> None:
 async def change_hierarchy(world: World, session: UserSession) -> None:
     """Create, rename or delete a mailbox, which requires the rights k and x."""
     user = session.user
-    owner = world.choose_folder(user, world.random.choice("kx")).owner
+    owner = world.choose_folder(user, world.random.choice(("k", "x", "kx"))).owner
+    if user in world.users and world.random.random() < 0.4:  # Grantees rarely have both rights.
+        owner = user
     path, new_path = world.random.sample(LEAVES, 2)
     name, folder = owner.get_name(user, path), owner.folders.get(path)
 
@@ -175,6 +177,7 @@ async def change_hierarchy(world: World, session: UserSession) -> None:
         await session.expect(allowed, f"DELETE {name}")
         if allowed:
             del owner.folders[path]
+            world.report.events["deleted mailboxes"] += 1
         return
     allowed = allowed and may_create(new_path)
     await session.expect(allowed, f"RENAME {name} {owner.get_name(user, new_path)}")
