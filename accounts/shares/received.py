@@ -32,6 +32,10 @@ from mailraft.wire import tokens
 NO_PUBLIC_SHARES_TTL_S = 5.0
 # A listing waits this long for the shard of a group, and then uses the owners that it last knew.
 GROUP_DEADLINE_S = 2.0
+# Users without shares also read the pointers of `anyone`, so they must not wait for an outage
+# again and again. After one full wait, listings use a short deadline for some time.
+OUTAGE_DEADLINE_S: Final = 0.1
+OUTAGE_TTL_S: Final = 60.0
 LISTED_OWNERS_MAX: Final = 1_000
 # This limits the names and the unsubscribed names of a view, which every listing reads.
 NAMES_MAX_BYTES: Final = 64 * 1024
@@ -66,6 +70,7 @@ class ShareFinder:
         self.client, self.policy = client, policy or SharingPolicy()
         # The value is whether the domain has no pointers, as opposed to an unavailable shard.
         self._skipped: TTLCache[str, bool] = TTLCache(_DOMAINS_CACHED_MAX, NO_PUBLIC_SHARES_TTL_S)
+        self._outages: TTLCache[str, bool] = TTLCache(_DOMAINS_CACHED_MAX, OUTAGE_TTL_S)
 
     def for_user(self, account_id: str, incarnation: str) -> UserShares:
         """Return the shares of one user, without reading them yet."""
@@ -86,14 +91,21 @@ class ShareFinder:
         is_empty = self._skipped.get(holder_id)
         if cached and is_empty is not None:
             return [] if is_empty else None
+        deadline_s = (
+            OUTAGE_DEADLINE_S if cached and holder_id in self._outages else GROUP_DEADLINE_S
+        )
         try:
-            records = await read_records(self.client, holder_id, deadline_s=GROUP_DEADLINE_S)
+            records = await read_records(self.client, holder_id, deadline_s=deadline_s)
         except (errors.AccountNotFoundError, errors.AccountNotAllowedError, errors.BadFieldError):
             self._skipped[holder_id] = True
+            self._outages.pop(holder_id, None)
             return []
         except _TEMPORARY_ERRORS:
             self._skipped[holder_id] = False
+            # The entry is not renewed, so a shard that is merely slow gets the full time again.
+            self._outages.setdefault(holder_id, True)
             return None
+        self._outages.pop(holder_id, None)
         self._skipped.pop(holder_id, None)
         return list(records.pointers.values())
 

@@ -7,7 +7,7 @@ import pytest
 from intercepted_calls import intercept_calls, record_calls
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.shares import groups, pointers
+from mailraft.accounts.shares import groups, pointers, received
 from mailraft.accounts.shares.errors import (
     InvalidGrantError,
     TooManyOwnersError,
@@ -123,6 +123,23 @@ async def test_only_old_unused_pointers_are_removed(client, monkeypatch):
     with pytest.raises(TooManyOwnersError):
         await share(client, CAT, "bob")
     assert await list_visible(client, BOB) == READS_INBOX
+
+
+async def test_listings_wait_only_once_for_the_shard_of_anyone(client, monkeypatch):
+    """During an outage, only the first listing and the exact lookups use the full deadline."""
+    deadlines_s = []
+
+    async def time_out(*_, deadline_s):
+        deadlines_s.append(deadline_s)
+        raise errors.TimedOutError("the shard is down")
+
+    monkeypatch.setattr(received, "NO_PUBLIC_SHARES_TTL_S", 0)
+    monkeypatch.setattr(received, "read_records", time_out)
+    finder = received.ShareFinder(client)
+    for cached in (True, True, False):
+        assert await finder.list_public_pointers(BOB, cached=cached) is None
+    full_s, short_s = received.GROUP_DEADLINE_S, received.OUTAGE_DEADLINE_S
+    assert deadlines_s == [full_s, short_s, full_s]
 
 
 async def test_a_user_without_shares_needs_one_read(client, monkeypatch):
