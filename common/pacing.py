@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 # Another user's command needs about ten iterations of the event loop, and a long computation runs
 # for one time slice in each of them.
-TIME_SLICE_S: Final = 0.002
+TIME_SLICE_S: Final = 0.001
 # Each of several tasks also does I/O outside its time slices, so these are shorter.
 CONTENDED_SLICE_S: Final = 0.0005
 
