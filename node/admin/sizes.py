@@ -19,6 +19,8 @@ from mailraft.node.mailstore.splits.ownership import ALL_SLOTS
 # A step must block the event loop only briefly. At two steps per second, 100,000 accounts take
 # about three minutes. A shard that has not changed since its count is skipped.
 ACCOUNTS_PER_STEP = 250
+# The next cycle waits one step for this many accounts, so that counting stays cheap.
+ACCOUNTS_PER_PAUSE, PAUSES_MAX = 25, 120
 _NO_GROUP = -1
 
 
@@ -37,6 +39,7 @@ class ShardSizes:
         self._queue: list[GroupId] = []  # The groups that follow in this cycle, the next one last.
         self._indexes: dict[GroupId, int] = {}  # The applied indexes at the start of this cycle.
         self._tally = UsageTally()
+        self._pauses = 0.0
 
     def get_size(self, group: GroupId) -> int:
         """Return a shard's size at its last complete count, or 0 if it has not been counted yet."""
@@ -62,6 +65,9 @@ class ShardSizes:
         self._counted = {g: size for g, size in self._counted.items() if g in applied_indexes}
         self._slots = {g: slots for g, slots in self._slots.items() if g in applied_indexes}
         if self._group not in applied_indexes and not self._queue:
+            self._pauses = max(0.0, min(self._pauses, PAUSES_MAX) - 1)
+            if self._pauses and len(self._counted) == len(applied_indexes):
+                return
             changed = applied_indexes.items() - self._indexes.items()
             due = {group for group, _ in changed} | applied_indexes.keys() - self._counted.keys()
             self._queue, self._indexes = sorted(due, reverse=True), dict(applied_indexes)
@@ -75,6 +81,7 @@ class ShardSizes:
                 counted = self._count_one(self._view(self._group))
             except CorruptionError:  # The corruption is reported and repaired elsewhere.
                 counted = False
+            self._pauses += counted / ACCOUNTS_PER_PAUSE
             if not counted:
                 self._counted[self._group] = self._tally.total, self._tally.summarize()
                 self._group = _NO_GROUP

@@ -32,6 +32,17 @@ def test_all_accounts_are_counted_in_steps() -> None:
     assert sizes.get_size(2) == sum(range(2 * ACCOUNTS_PER_STEP)) + 2 * ACCOUNTS_PER_STEP
 
 
+def test_a_long_cycle_is_followed_by_a_pause() -> None:
+    """A shard that keeps changing is counted again, but not in every step."""
+    shards = {1: shard(*[0] * 100)}
+    sizes, seen = ShardSizes(shards.__getitem__), []
+    for index in range(7):
+        sizes.count({1: index})
+        seen.append(sizes.get_size(1))
+        shards[1] = shard(0)
+    assert (seen[:4], seen[-1]) == ([100] * 4, 1)
+
+
 def test_shards_come_and_go() -> None:
     """A removed shard is no longer reported, and a size follows changes to its shard."""
     shards = {1: shard(10), 2: shard(20)}
