@@ -11,9 +11,30 @@ from pathlib import Path
 from bench import figures
 from bench.harness import READY_DEADLINE_S, cpu_s, memory_mib
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.operator import AdminClient
 
-NODES, SETTLE_S, IDLE_S = 3, 10.0, 10.0
-HEADINGS = "shards", "first start, s", "restart, s", "idle CPU of a node", "memory of a node, MiB"
+NODES, SETTLE_S, IDLE_S = 3, 5.0, 10.0
+HEADINGS = (
+    "shards",
+    "first start, s",
+    "restart, s",
+    "leaders balanced after, s",
+    "idle CPU of a node",
+    "memory of a node, MiB",
+)
+
+
+async def _wait_for_stable_leaders(cluster: LocalCluster) -> None:
+    async with (
+        AdminClient(cluster.router_address, cluster.credentials()) as operator,
+        asyncio.timeout(READY_DEADLINE_S),
+    ):
+        before = -1
+        while (
+            terms := sum(s.shard.leader.term for s in (await operator.status()).shards)
+        ) != before:
+            before = terms
+            await asyncio.sleep(SETTLE_S)
 
 
 async def _measure(directory: Path, shards: int) -> list[str]:
@@ -25,7 +46,8 @@ async def _measure(directory: Path, shards: int) -> list[str]:
             row.append(f"{time.monotonic() - start_s:.1f}")
             if is_restart:
                 pids = [cluster.pid_of(each) for each in cluster.nodes]
-                await asyncio.sleep(SETTLE_S)
+                await _wait_for_stable_leaders(cluster)
+                row.append(f"{time.monotonic() - start_s - SETTLE_S:.0f}")
                 before_s = cpu_s(pids)
                 await asyncio.sleep(IDLE_S)
                 row.append(f"{(cpu_s(pids) - before_s) / IDLE_S / NODES:.1%}")

@@ -29,7 +29,8 @@ from mailraft.node.consensus import forcing
 from mailraft.node.peers.clocks import SKEW_MS_MAX
 from mailraft.v1 import cluster_pb2
 
-TRANSFERS_PER_PLAN = 4
+# Each round of transfers makes the nodes check all their replicas, so many shards need few rounds.
+TRANSFERS_PER_PLAN, SHARDS_PER_TRANSFER = 4, 32
 # A move copies a whole shard, so no further move starts while an event loop lags by this much.
 BUSY_LAG_MS = 250
 
@@ -67,7 +68,8 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
             or split_policy.plan_automatic_split(observed)
         )
     if balance or splits.has_separated_leaders(observed):
-        result.actions.extend(_plan_leader_transfers(observed)[:TRANSFERS_PER_PLAN])
+        count = max(TRANSFERS_PER_PLAN, len(observed.map.shards) // SHARDS_PER_TRANSFER)
+        result.actions.extend(_plan_leader_transfers(observed)[:count])
     return result.actions
 
 
