@@ -126,7 +126,7 @@ class Replica:
         self._appended: dict[int, AppendedEntry] = {}  # By log index.
         self._token = 0
         self._durability_waiters = DurabilityWaiters()
-        self._apply_waiters: set[asyncio.Future[None]] = set()
+        self._apply_waiters: dict[asyncio.Future[None], None] = {}  # They wake up in order.
         self._listeners: list[Listener] = []
         self._watchers = 0
         self._was_watched = False  # The state that consensus was last informed of.
@@ -324,8 +324,8 @@ class Replica:
 
     def wake_on_apply(self, sleeping: asyncio.Future[None]) -> None:
         """Complete a future when this replica next applies an entry or installs a snapshot."""
-        self._apply_waiters.add(sleeping)
-        sleeping.add_done_callback(self._apply_waiters.discard)
+        self._apply_waiters[sleeping] = None
+        sleeping.add_done_callback(lambda done: self._apply_waiters.pop(done, None))
 
     def expect_reads(self) -> None:
         """Keep a follower as current as one that serves reads, because a read depends on it."""
