@@ -21,6 +21,7 @@ from bench.growth.load import DEADLINE_S, SteadyLoad
 from bench.harness import MIB
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
+from mailraft.node.admin.control import SIZE_AGE_S
 from mailraft.node.common.throttle import BYTES_PER_S
 from mailraft.v1 import admin_pb2, job_pb2
 
@@ -68,7 +69,7 @@ class LargeShardRun:
         async with asyncio.timeout(STEP_DEADLINE_S):
             await work()
             duration_s, reclaimed = time.monotonic() - start_s, ""
-            while await self._sum_disk_bytes() > RECLAIMED_RATIO * before_bytes:
+            while await self._sum_disk_bytes() > RECLAIMED_RATIO * max(before_bytes, 1_024 * MIB):
                 await asyncio.sleep(2.0)
                 reclaimed = f"{time.monotonic() - start_s:.0f}"
         peaks = f"{load.disk_bytes[name] // MIB:,}", f"{load.write_s[name]:.2f}"
@@ -119,6 +120,7 @@ async def _measure(directory: Path, megabytes: int) -> tuple[list[str], bool]:
             await run.run_command("backup", "create", "--store", small)
             await load.add_mail(megabytes * MIB, tasks=8)
             async with load.run():
+                await asyncio.sleep(SIZE_AGE_S)  # The reported disk use then includes all mail.
                 await run.measure("none", lambda: asyncio.sleep(15.0))
                 await run.measure("move", lambda: run.finish_job(operator.move(1, 1, 2)))
                 await run.measure("scrub", lambda: run.run_command("check", "repair"))
