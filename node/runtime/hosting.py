@@ -264,13 +264,18 @@ class ReplicaManager:
         members = self._view.members(group) if self._store.forks.find_parent(group) else None
         return members is not None and replica in members.voters
 
+    def _hold_log_during_split(self, replica: Replica) -> None:
+        """Keep a snapshot from replacing a follower's fork, which is its copy of the child.
+
+        A follower can fall behind before the commit too, because a commit can be delayed.
+        """
+        phase = ownership.read_split(replica.view).phase
+        is_held = phase in (split_pb2.SPLIT_PHASE_COPYING, split_pb2.SPLIT_PHASE_COMMITTED)
+        self._host.hold_log(replica.group, is_held=is_held)
+
     def _follow_split(self, replica: Replica) -> None:
         """React to a change of a replica's SplitRecord, before the next Raft step."""
-        record = ownership.read_split(replica.view)
-        is_committed = record.phase == split_pb2.SPLIT_PHASE_COMMITTED
-        # A follower that skipped the commit with a snapshot would have no copy of the child. With a
-        # witness, that could leave the child's mail on a single disk.
-        self._host.hold_log(replica.group, is_held=is_committed)
+        self._hold_log_during_split(replica)
         while self._store.forks.new_replicas:
             child, child_replica = self._store.forks.new_replicas.pop()
             log.info("shard %d was split off shard %d", child, replica.group)
@@ -318,8 +323,7 @@ class ReplicaManager:
         try:
             self._host.add_group(now_s(), group, self._store.load(group), self._store.log(group))
             opened.on_split_changed = partial(self._follow_split, opened)
-            if ownership.read_split(opened.view).phase == split_pb2.SPLIT_PHASE_COMMITTED:
-                self._host.hold_log(group, is_held=True)
+            self._hold_log_during_split(opened)
         except (LogCorruptError, CorruptionError) as error:
             self._quarantine(opened, str(error))
 

@@ -126,3 +126,17 @@ async def test_a_replica_whose_fork_is_not_named_rejoins(tmp_path):
         await wait_until(lambda: 2 in dict(store.groups()) and not store.is_lost(2))
         await split.finish()
         await check_mail(nodes, sent)
+
+
+async def test_the_log_is_kept_while_a_commit_may_be_under_way(tmp_path):
+    """A follower that falls behind just before the commit does not lose its fork to a snapshot."""
+    async with run_cluster(tmp_path) as nodes:
+        split = ManualSplit(nodes)
+        await split.begin()
+        await split.wait_for_forks()
+        base_index, _ = nodes.store(1).log_range(1)
+        await deliver(nodes, {}, LOW, 15)
+        assert nodes.store(1).log_range(1)[0] == base_index
+        await split.propose(cancel=True)
+        await deliver(nodes, {}, LOW, 1)
+        await wait_until(lambda: nodes.store(1).log_range(1)[0] > base_index)
