@@ -143,7 +143,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--quick", action="store_true", help="store only 300 MiB")
     options = parser.parse_args(arguments)
     megabytes = 300 if options.quick else options.megabytes
-    provenance = figures.format_provenance("make large-shard")
+    provenance = figures.format_provenance("make bench NAME=large-shard")
     with tempfile.TemporaryDirectory(prefix="mailraft-large-shard-") as directory:
         lines, has_failed = asyncio.run(_measure(Path(directory), megabytes))
     print("\n".join(lines))

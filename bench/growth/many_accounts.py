@@ -73,6 +73,7 @@ def main(arguments: list[str]) -> int:
     print("\n".join(table))
     if not is_quick:
         figures.write(
-            "many-accounts", [figures.format_provenance("make many-accounts"), "", *table]
+            "many-accounts",
+            [figures.format_provenance("make bench NAME=many-accounts"), "", *table],
         )
     return 0

@@ -62,7 +62,11 @@ def main(arguments: list[str]) -> int:
     for shards in (16,) if is_quick else (16, 1_024):
         with tempfile.TemporaryDirectory(prefix="mailraft-many-shards-") as directory:
             rows.append(asyncio.run(_measure(Path(directory), shards)))
-    lines = [figures.format_provenance("make many-shards"), "", *figures.table(HEADINGS, rows)]
+    lines = [
+        figures.format_provenance("make bench NAME=many-shards"),
+        "",
+        *figures.table(HEADINGS, rows),
+    ]
     print("\n".join(lines))
     if not is_quick:
         figures.write("many-shards", lines)

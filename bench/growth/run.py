@@ -145,7 +145,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--quick", action="store_true", help="store only 200 MiB")
     options = parser.parse_args(arguments)
     megabytes = 200 if options.quick else options.megabytes
-    provenance = figures.format_provenance("make growth")
+    provenance = figures.format_provenance("make bench NAME=growth")
     with tempfile.TemporaryDirectory(prefix="mailraft-growth-") as directory:
         lines, has_failed = asyncio.run(_measure(Path(directory), megabytes))
     print("\n".join(lines))
