@@ -136,6 +136,7 @@ class AddressDirectory:
         self._assumed: dict[str, DirectoryEntry] = {}
         # The key is a folded name. The value is None if its pointers are not complete.
         self._spellings: dict[str, Sequence[str] | None] = {}
+        self._partial_spellings: dict[str, Sequence[str]] = {}
         self._index_refreshed = False
 
     def check_available(self) -> None:
@@ -475,6 +476,7 @@ class AddressDirectory:
             elif response.complete and name not in spellings and _must_be_listed(name, folded):
                 self._record(name, None)
         self._spellings[folded] = spellings if response.complete else None
+        self._partial_spellings[folded] = spellings
 
     async def _parse_owner(
         self, name: str, response: login_pb2.LookUpNameResponse
@@ -489,7 +491,12 @@ class AddressDirectory:
 
     def _get_spellings(self, folded: str) -> Sequence[str]:
         spellings = self._spellings.get(folded)
-        return self._index.get_spellings(folded) if spellings is None else spellings
+        if spellings is not None:
+            return spellings
+        # Incomplete pointers have the names that are newer than the listing. Without a listing,
+        # such a name could take the mail of an older one.
+        recent = self._partial_spellings.get(folded, ()) if self._index.is_loaded else ()
+        return list(dict.fromkeys([*self._index.get_spellings(folded), *recent]))
 
     def _get_creation_time_ms(self, entry: DirectoryEntry) -> int:
         return self.get_account(entry).created_time_ms if entry.is_account else entry.targets_set_ms

@@ -189,6 +189,16 @@ async def test_no_name_is_created_without_its_pointer(store):
     assert not found.WhichOneof("owner") or (await store.look_up_name("hugo")).name_spellings
 
 
+async def test_a_new_name_is_found_while_a_round_runs(store):
+    """With many accounts, the rate limit allows no listing that would include the new name."""
+    resolver = AddressResolver(store)
+    with mock.patch.object(NamePointers, "is_complete", return_value=False):
+        assert await resolve(resolver, "hugo@example.org") == []
+        await store.create_account("Hugo")
+        with mock.patch.object(resolver._index, "_start_scan", return_value=None):
+            assert await resolve(resolver, "hugo@example.org") == ["Hugo"]
+
+
 async def test_a_restored_account_has_a_pointer(node, store):
     """The call with which a restore creates accounts stores their pointers too."""
     request = backup_service_pb2.CreateRestoredRequest(
