@@ -301,7 +301,7 @@ async def test_node_cannot_be_downgraded_after_finalize(
             child.python = before.python
             cluster.start_again(child)
             await wait_for_log_text(
-                child.log_path, "start the release that wrote this folder, or a newer one"
+                child.log_path, "start the release that wrote this data directory, or a newer one"
             )
             await wait_until(make_exit_predicate(child), REJECTION_DEADLINE_S)
             assert child.exit_status == 1
