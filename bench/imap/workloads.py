@@ -187,6 +187,10 @@ def mailboxes(session: WorkloadSession, count: int) -> Iterator[WorkloadStep]:
     """Run the commands in an account of `count` mailboxes."""
     for number in range(count // 10):  # Each command also creates nine parents.
         session.imap.run_command(f"CREATE Tree/{number}/0/1/2/3/4/5/6/7/8")
+    yield from session.steps(
+        *("SETACL Tree anyone lr", "GETACL Tree", "LISTRIGHTS Tree anyone", "MYRIGHTS Tree"),
+        "DELETEACL Tree anyone",
+    )
     with session.connect(log_in=False) as other:
         yield WorkloadStep(
             "LOGIN", partial(other.run_command, f"LOGIN {session.account} {PASSWORD}")
