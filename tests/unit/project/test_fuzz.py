@@ -30,6 +30,7 @@ from mailraft.node.engine.errors import UnknownRecordFormatError as RecordFormat
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.peers.framing import FrameDecoder, FrameTooLargeError, encode_frame
 from mailraft.node.services.base import BoundService, HandlerCall, to_error
 from mailraft.node.services.mime import parts as mime
@@ -37,6 +38,7 @@ from mailraft.node.services.mime.derive import DERIVED_MAX_BYTES, derive
 from mailraft.node.services.register import create_services
 from mailraft.v1 import account_pb2, blob_pb2, delivery_pb2, search_pb2
 from mailraft.wire import bodies, errors, limits, tokens
+from mailraft.wire.slots import compute_slot
 
 pytestmark = pytest.mark.timeout(0 if fuzzing.get_input_count() > fuzzing.INPUTS_DEFAULT else 120)
 
@@ -350,12 +352,17 @@ class _CommandLog:
     def __init__(self) -> None:
         self.index = 10
         self.blob = record_pb2.BodyPosition()  # This is the blob of the last completed upload.
+        self.replace_shard()
+
+    def replace_shard(self) -> None:
         self._node = FakeNode()
         self._shard = self._node.shard_of(ALICE)
         self._upload_id = request_id()
 
     def has_account(self) -> bool:
-        return self._shard.view.get(keys.account_record(account_key_prefix(ALICE))) is not None
+        view = self._shard.view
+        is_stored = view.get(keys.account_record(account_key_prefix(ALICE))) is not None
+        return is_stored and compute_slot(ALICE) in ownership.read_slots(view)
 
     def apply(self, name: str, action: Any, number: int) -> None:
         self.index += 1
@@ -408,6 +415,9 @@ def test_log_commands() -> None:
 
     def feed(action: Any) -> None:
         if not log.has_account():
+            # After a split or an unfinished deletion, all further commands would be refused.
+            if log.index % 10 == 0:
+                log.replace_shard()
             log.apply("create_account", command_pb2.CreateAccount(), 1)
             log.apply("append", _build_append(), 1)
         log.apply(names_by_type[type(action)], action, action.ByteSize())
