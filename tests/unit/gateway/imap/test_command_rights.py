@@ -144,6 +144,9 @@ async def test_the_rights_of_a_rule_suffice(users: SharingUsers) -> None:
                     await bob.ok(f"SELECT {name if table is SELECTED else 'INBOX'}")
                     await bob.ok("SEARCH RETURN (UPDATE) ALL")
                     responses = await run(bob, command, name)
+            if command.startswith("DELETEACL"):  # It also revokes in the copy of a running rename.
+                unrestricted.remove("GetAccount")
+            assert "GetAccount" not in unrestricted, command
             text = "\n".join(responses)
             assert responses[-1].startswith("OK"), (command, responses)
             assert rule.reveals in text, command
