@@ -1,0 +1,1 @@
+"""The web pages for users and admins, the provisioning API, and the settings for mail clients."""
