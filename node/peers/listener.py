@@ -104,10 +104,9 @@ class PeerListener:
     async def _accept(self, listening: socket.socket) -> None:
         # An asyncio server would hide the connections that are still in the TLS handshake, and
         # would keep the certificate authorities that it was started with.
-        loop = asyncio.get_running_loop()
         while True:
             try:
-                connected, _ = await loop.sock_accept(listening)
+                connected = await _accept_connection(listening)
             except OSError as error:  # For example, the process has too many open files.
                 log.warning("cannot accept a connection on the peer port: %s", error)
                 await asyncio.sleep(ACCEPT_RETRY_S)
@@ -316,6 +315,22 @@ def _bind(address: str) -> socket.socket:
     listening = socket.create_server(socket_address, family=family, dualstack_ipv6=is_dual_stack)
     listening.setblocking(False)
     return listening
+
+
+async def _accept_connection(listening: socket.socket) -> socket.socket:
+    # The loop's sock_accept() leaks a connection that arrives together with a cancellation.
+    loop = asyncio.get_running_loop()
+    while True:
+        with suppress(BlockingIOError):
+            connected, _ = listening.accept()
+            connected.setblocking(False)
+            return connected
+        readable = asyncio.Event()
+        loop.add_reader(listening, readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(listening)
 
 
 def _format_peer(transport: asyncio.BaseTransport) -> str:

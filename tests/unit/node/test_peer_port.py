@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import shutil
+import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -482,3 +484,22 @@ async def test_a_new_authority_needs_no_restart(nodes: TwoNodes) -> None:
     await nodes.assert_delivers()
     (nodes.certs / "node-2.key").write_text("half written")
     assert await greet(nodes.address, nodes.tls("node-3"), hello) == "accepted"
+
+
+@with_nodes(*SETUPS)
+async def test_stopping_closes_a_connection_at_every_stage(nodes: TwoNodes) -> None:
+    """A connection that arrives just before the port stops is closed, and its socket not leaked."""
+    receiver = FrameReceiver(nodes.view(2), nodes.runtime, None, lambda _: None)
+    for iterations in range(10):
+        port = PeerListener(receiver, nodes.credentials(2), nodes.audited.append, 10)
+        port.start(f"{ports.LOOPBACK}:0")
+        await asyncio.sleep(0)
+        with socket.create_connection((ports.LOOPBACK, port.port)) as client:
+            client.setblocking(False)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await port.stop()
+            with suppress(ConnectionResetError):
+                async with asyncio.timeout(10):
+                    assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+    gc.collect()  # A leaked socket warns, which fails the test.
