@@ -64,8 +64,9 @@ class TextExtractor:
         except (EngineError, BodiesPendingError):
             raise
         except Exception as error:  # noqa: BLE001 - no message may stop the indexing of the others
-            position = record.body
-            log.warning("cannot index body %d-%d: %r", position.index, position.ordinal, error)
+            # A handler that keeps the error would keep its scan, and so the lock on the store.
+            position, reason = record.body, repr(error)
+            log.warning("cannot index body %d-%d: %s", position.index, position.ordinal, reason)
             return None
         self._count_parsed()
         fingerprint = chunks.compute_fingerprint(sha256)
