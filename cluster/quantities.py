@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import re
 from fractions import Fraction
+
+from mailraft.common.sizes import parse_size
+
+__all__ = ["parse_duration_ms", "parse_size"]
 
 # Each unit of time with its length in milliseconds. A long name may also be plural.
 _TIME_UNITS = {
@@ -20,9 +23,7 @@ _UNITS_MS = {
     for (symbol, *words), length_ms in _TIME_UNITS.items()
     for name in (symbol, *words, *(f"{each}s" for each in words))
 }
-_UNITS_BYTES = {"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _DURATION_PART = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)\s*([A-Za-z]+)\s*")
-_SIZE = re.compile(r"(\d{1,15})\s*(?:b|bytes?)?|(\d{1,15}(?:\.\d{1,9})?)\s*([kmgt])(?:i?b|i)?")
 
 
 def parse_duration_ms(text: str) -> int:
@@ -43,14 +44,3 @@ def parse_duration_ms(text: str) -> int:
     if total_ms.denominator != 1:
         raise ValueError("expected a duration that is a whole number of milliseconds")
     return int(total_ms)
-
-
-def parse_size(text: str) -> int:
-    """Parse a size in bytes, such as "4096", "1.5G" or "500 MB". Raises ValueError.
-
-    All units are binary, as in Dovecot. A fraction of a byte is rounded up.
-    """
-    match = _SIZE.fullmatch(text.strip().lower())
-    if match is None:
-        raise ValueError("expected a size such as 500M or 1.5G")
-    return int(match[1]) if match[1] else math.ceil(Fraction(match[2]) * _UNITS_BYTES[match[3]])

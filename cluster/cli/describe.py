@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from mailraft.cluster.ops.status import ClusterStatus
+from mailraft.common.sizes import format_size as format_size  # noqa: PLC0414
 from mailraft.node.consensus.forcing import history_number
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
@@ -14,16 +15,6 @@ _FINISHED = ("succeeded", "failed", "cancelled")
 def format_enum(name: str, prefix: str) -> str:
     """Convert an enum name to its display form: NODE_STATE_ACTIVE becomes "active"."""
     return name.removeprefix(prefix).lower().replace("_", "-")
-
-
-def format_size(count: int) -> str:
-    """Format a number of bytes with a binary unit, for example "4.1 GiB"."""
-    number = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if number < 1024:
-            return f"{number:.0f} {unit}" if unit == "B" else f"{number:.1f} {unit}"
-        number /= 1024
-    return f"{number:.1f} TiB"
 
 
 def format_duration(milliseconds: int) -> str:
