@@ -169,8 +169,8 @@ def submit_as_team(postfix, user):
 
 
 @pytest.mark.skipif(
-    not (chromium.DRIVER.exists() and (WEB_ROOT / "plugins/acl").is_dir()),
-    reason="needs chromium-driver, roundcube-plugins, roundcube-sqlite3 and php-cli",
+    not (chromium.BINARY.exists() and (WEB_ROOT / "plugins/acl").is_dir()),
+    reason="needs chromium, roundcube-plugins, roundcube-sqlite3 and php-cli",
 )
 async def test_roundcube_shares_a_folder_and_replies_as_a_team(
     node, addresses, imap_port, tmp_path

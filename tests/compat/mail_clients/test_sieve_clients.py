@@ -136,14 +136,14 @@ def create_filter_and_vacation_reply(directory, listeners):
         with browser.enter_frame("#filter-box"):
             browser.type("#_name", "Invoices")
             browser.type("#rule_target0_list input", "Gebühr")
-            browser.click("#action_mailbox0 option[value=Rechnungen]")
+            browser.select("#action_mailbox0", "Rechnungen")
             browser.click(".formbuttons .submit")
         browser.wait_for_text("#filterslist", "Invoices")
 
         browser.open(f"{url}?_task=settings&_action=plugin.managesieve-vacation")
         browser.type("#vacation_subject", "Im Büro ab Montag")
         browser.type("#vacation_reason", "Ich bin verreist.\nGrüße, Alice")
-        browser.click("#vacation_status option[value=on]")
+        browser.select("#vacation_status", "on")
         browser.click(".formbuttons .submit")
         browser.wait_for_text("#messagestack", "saved successfully")
 
@@ -166,8 +166,8 @@ async def list_subjects(store, path):
 
 
 @pytest.mark.skipif(
-    not (chromium.DRIVER.exists() and (WEB_ROOT / "plugins/managesieve").is_dir()),
-    reason="needs chromium-driver, roundcube-plugins, roundcube-sqlite3, php-net-sieve and php-cli",
+    not (chromium.BINARY.exists() and (WEB_ROOT / "plugins/managesieve").is_dir()),
+    reason="needs chromium, roundcube-plugins, roundcube-sqlite3, php-net-sieve and php-cli",
 )
 @pytest.mark.timeout(600)
 async def test_a_filter_and_a_vacation_reply_from_roundcube_work(store, tmp_path):
