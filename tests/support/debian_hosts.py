@@ -67,7 +67,7 @@ def build_root(root: Path) -> None:
             (root / "etc" / name).write_text("")
         complete.write_text(f"[global]\nno-index = true\nfind-links = {WHEELS}\n")
     lock, pyproject = lock_entries.LOCK.read_text(), lock_entries.PYPROJECT.read_text()
-    names = lock_entries.find_required(lock, pyproject, ["node", "gateway", "hook", "oauth"])
+    names = lock_entries.find_required(lock, pyproject, ["node", "gateway", "hook", "oauth", "web"])
     entries = lock_entries.select_entries(lock, [*names, "setuptools", "wheel"])
     wheels = root / WHEELS.lstrip("/")
     downloaded, wanted = wheels / "downloaded.txt", wheels / "wanted.txt"
