@@ -109,7 +109,7 @@ from mailraft.node.services.reading import pages
 from mailraft.node.services.reading.local_summary import summarize_blob
 from mailraft.node.services.reparse import Reparser
 from mailraft.v1 import cluster_pb2, error_pb2
-from mailraft.wire import bodies, errors, feature_levels
+from mailraft.wire import bodies, errors, expiry, feature_levels
 from mailraft.wire.channels import ChannelCache
 from mailraft.wire.credentials import (
     CONNECTIONS_MAX,
@@ -417,6 +417,7 @@ class NodeServer:
             stamp_ms=self.stamp_ms,
             settle=self.settle,
             feature_level=lambda: self.cluster.feature_level,
+            policy=self.policy,
         )
         self._start_task(housekeeper.run(sleep), "housekeeper")
         self._start_task(self._derive_again.run(sleep), "derive again")
@@ -743,11 +744,17 @@ class NodeServer:
         level = self.cluster.feature_level
         if level >= feature_levels.UNDELETE_WINDOW:
             command.undelete_window_ms = self.policy().undelete_window_ms
-        is_step = command.WhichOneof("action") in ("do_chore", "delete_mailbox", "split")
+        action = command.WhichOneof("action")
+        is_step = action in ("do_chore", "expire_messages", "delete_mailbox", "split")
         if is_step and level >= feature_levels.SMALL_STEPS:
             command.step_messages = STEP_MESSAGES
         if command.HasField("do_chore") and level >= feature_levels.MODSEQ_FLOOR:
             command.do_chore.keep_modseq_floor = True
+        if level >= feature_levels.EXPIRY:
+            if action == "do_chore":
+                command.do_chore.keep_recoverable = True
+            elif action == "update_mailbox" and command.update_mailbox.role in expiry.SETTINGS:
+                command.update_mailbox.record_role_change = True
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
         check_witness_space(self._runtime.host, replica.group, command)

@@ -78,6 +78,8 @@ SPLITS = 5
 NAME_POINTERS = 5
 # Accounts store access rights, and nodes enforce them for calls that name a principal.
 SHARING = 5
+# Cluster settings make the Trash and Junk mailboxes expunge their old messages.
+EXPIRY = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 
@@ -102,6 +104,15 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.GranteeRecord": SHARING,
         "mailraft.internal.v1.GrantSummaryRecord": SHARING,
         "mailraft.internal.v1.UploadRecord.uploader": SHARING,
+        "mailraft.internal.v1.Command.expire_messages": EXPIRY,
+        "mailraft.internal.v1.DoChore.keep_recoverable": EXPIRY,
+        "mailraft.internal.v1.UpdateMailbox.record_role_change": EXPIRY,
+        "mailraft.internal.v1.MailboxRecord.role_changed_ms": EXPIRY,
+        "mailraft.internal.v1.RetentionRule.ignore_default": EXPIRY,
+        "mailraft.v1.Settings.trash_expunge_after_ms": EXPIRY,
+        "mailraft.v1.Settings.junk_expunge_after_ms": EXPIRY,
+        "mailraft.v1.LevelPolicy.trash_expunge_after_ms": EXPIRY,
+        "mailraft.v1.LevelPolicy.junk_expunge_after_ms": EXPIRY,
         "mailraft.internal.v1.Command.split": SPLITS,
         "mailraft.internal.v1.Reply.split": SPLITS,
         "mailraft.internal.v1.SplitRecord": SPLITS,

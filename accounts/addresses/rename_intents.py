@@ -12,12 +12,11 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple, Self
 
 from mailraft.v1 import account_pb2
+from mailraft.wire.name_search import DOMAIN_INTENT_USER
 
 _ATTRIBUTE_PREFIX: Final = "mailraft.rename."
 SOURCE_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}to"
 COPY_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}from"
-# The targets of the alias with this local part are `@old` and `@new`, in this order.
-DOMAIN_INTENT_USER: Final = "mailraft.rename"
 # A lookup may rely for this long on having seen no domain rename. A rename waits accordingly.
 DOMAIN_INTENT_MAX_AGE_S: Final = 1.0
 

@@ -10,12 +10,13 @@ from typing import Final
 
 from mailraft.v1 import account_pb2, common_pb2
 from mailraft.v1.common_pb2 import Grantee
+from mailraft.wire import name_search
 
 ANYONE: Final = "anyone"
-GROUP_ACCOUNT_PREFIX: Final = "$group:"
+GROUP_ACCOUNT_PREFIX: Final = name_search.GROUP_ACCOUNT_PREFIX
 # IMAP marks a group as Dovecot does. Commands use a word, because a shell expands a dollar sign.
 IMAP_GROUP_PREFIX, COMMAND_GROUP_PREFIX = "$", "group:"
-TEAM_ATTRIBUTE: Final = "mailraft.team"
+TEAM_ATTRIBUTE: Final = name_search.TEAM_ATTRIBUTE
 EXTERNAL_GROUP_ATTRIBUTE: Final = "mailraft.group.external"
 
 GranteeKey = tuple[int, str, str]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from typing import Unpack
 
 from mailraft.client import calls, session_updates
@@ -76,6 +76,36 @@ class AccountCalls(ClientBase):
             page_token = response.next_page_token
             if not page_token:
                 return
+
+    async def search_names(
+        self,
+        shard: int,
+        kinds: Collection[account_pb2.NameKind.ValueType],
+        *,
+        text: str = "",
+        domains: Collection[str] = (),
+        after: str = "",
+        limit: int = 0,
+        **args: Unpack[ReadArgs],
+    ) -> account_pb2.SearchNamesResponse:
+        """Return the names of one shard's accounts or aliases that contain a text, in order.
+
+        The functions in mailraft.accounts.search cover all shards. Raises UnimplementedError if a
+        server is older than 0.6.0.
+        """
+        request = account_pb2.SearchNamesRequest(
+            shard=shard,
+            read_options=self._build_read_options("", args),
+            kinds=kinds,
+            text=text,
+            domains=domains,
+            after=after,
+            limit=limit,
+        )
+        response: account_pb2.SearchNamesResponse = await self._send(
+            request, self._get_deadline_s(args)
+        )
+        return response
 
     async def update_account(
         self,

@@ -36,6 +36,7 @@ class ClientBase:
         self._transport = Transport(settings)
         self._guard: IncarnationGuard | None = None  # Only views from for_incarnation() set this.
         self._principal: common_pb2.Principal | None = None  # See for_principal().
+        self._actor: str | None = None  # See for_actor().
         # A client without the cluster map learns the feature level by asking. Views share this set.
         self._confirmed_levels: set[int] = set()
 
@@ -67,6 +68,9 @@ class ClientBase:
             options.MergeFrom(shared)
         if self._principal is not None:
             shared, options = options, common_pb2.WriteOptions(principal=self._principal)
+            options.MergeFrom(shared)
+        if self._actor:
+            shared, options = options, common_pb2.WriteOptions(actor=self._actor)
             options.MergeFrom(shared)
         return options
 

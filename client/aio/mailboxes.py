@@ -10,6 +10,7 @@ from mailraft.client.aio.base import ClientBase
 from mailraft.client.calls import Mailbox
 from mailraft.client.options import MailboxRole, ReadArgs, WriteArgs
 from mailraft.v1 import common_pb2, mailbox_pb2
+from mailraft.wire import feature_levels
 
 
 class MailboxCalls(ClientBase):
@@ -182,6 +183,8 @@ class MailboxCalls(ClientBase):
             "uid_next": uid_next,
             "highest_modseq": highest_modseq,
         }
+        if retention is not None and retention.ignore_default:
+            await self._require_feature_level(feature_levels.EXPIRY, args)
         resolved_id = await self._resolve_mailbox_id(account_id, mailbox_id, args)
         request = calls.build_update_mailbox_request(account_id, resolved_id, values, etag)
         response: mailbox_pb2.UpdateMailboxResponse = await self._write(request, args)

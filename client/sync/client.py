@@ -113,7 +113,7 @@ class Client(
     def close(self) -> None:
         """Cancel all running calls and close all connections. Calling it again has no effect."""
         # A view does not own the connections.
-        if self._guard is None and self._principal is None:
+        if self._guard is None and self._principal is None and self._actor is None:
             self._transport.close()
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
@@ -144,6 +144,16 @@ class Client(
         view = copy.copy(self)
         view._principal = common_pb2.Principal()
         view._principal.CopyFrom(principal)
+        return view
+
+    def for_actor(self, actor: str) -> Self:
+        """Return a view of this client whose changes name a person or a token in the audit log.
+
+        The actor grants and restricts nothing. The view shares the connections and the session,
+        and closing it has no effect. It can be combined with the other views.
+        """
+        view = copy.copy(self)
+        view._actor = actor
         return view
 
     @property

@@ -20,7 +20,7 @@ from mailraft.node.mailstore.accounts import (
 from mailraft.node.mailstore.cold import commands as cold
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
-from mailraft.node.mailstore.maintenance import derivation, run_task
+from mailraft.node.mailstore.maintenance import derivation, expiry, run_task
 from mailraft.node.mailstore.messages import (
     blobs,
     delivery,
@@ -254,6 +254,7 @@ _NAME_SCOPED_COMMANDS = frozenset({"create_account", "delete_account", "set_alia
 # progress.
 _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "do_chore": run_task.run_step,
+    "expire_messages": expiry.expire,
     "begin_upload": uploads.begin,
     "upload_part": uploads.add_part,
     "drop_upload": uploads.drop,

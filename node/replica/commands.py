@@ -11,7 +11,7 @@ from mailraft.internal.v1 import cold_pb2, command_pb2
 from mailraft.node.mailstore.rules import MESSAGES_PER_COMMAND_MAX
 
 # Maintenance steps and other commands that select their own messages do not state a count.
-_UNCOUNTED = frozenset({"do_chore", "collect_bodies", "undelete_messages"})
+_UNCOUNTED = frozenset({"do_chore", "expire_messages", "collect_bodies", "undelete_messages"})
 # The request fields that the fingerprint does not cover, and that a retry must also match.
 _CONDITIONS = ("account_id", "recipients", "if_in_state", "if_object", "document_changes")
 

@@ -20,7 +20,9 @@ from mailraft.node.common.timer import Sleep
 from mailraft.node.mailstore import shard_clock
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
-from mailraft.wire import errors, feature_levels
+from mailraft.node.runtime.expiry_scan import ExpiryScan
+from mailraft.v1.cluster_pb2 import LevelPolicy
+from mailraft.wire import errors, expiry, feature_levels
 
 log = logging.getLogger(__name__)
 
@@ -46,9 +48,12 @@ class Housekeeper:
         stamp_ms: Callable[[], int],
         settle: Callable[[command_pb2.Command], None],
         feature_level: Callable[[], int] = lambda: feature_levels.FIRST,
+        policy: Callable[[], LevelPolicy] = LevelPolicy,
     ) -> None:
         self._replicas, self._now_s, self._stamp_ms = replicas, now_s, stamp_ms
         self._settle, self._feature_level = settle, feature_level
+        self._policy = policy
+        self._scans: dict[Replica, ExpiryScan] = {}
 
     async def run(self, sleep: Sleep) -> None:
         while True:
@@ -60,7 +65,32 @@ class Housekeeper:
         pending.
         """
         leading = [each for each in self._replicas() if each.leadership.leading]
-        return any(await asyncio.gather(*map(self._maintain_shard, leading)))
+        work = [*map(self._maintain_shard, leading)]
+        expiring = leading if expiry.get_default_ages(self._policy()) else []
+        self._scans = {each: self._scans[each] for each in expiring if each in self._scans}
+        return any(await asyncio.gather(*work, *map(self._expire_messages, expiring)))
+
+    async def _expire_messages(self, replica: Replica) -> bool:
+        """Take one step of a shard's scan for expired messages, and return whether more remain."""
+        try:
+            async with replica.maintenance_lock:
+                if replica.stopped:
+                    return False
+                # The settings are read for each step, so that a change ends the scan at once.
+                ages, now_ms = expiry.get_default_ages(self._policy()), self._stamp_ms()
+                scan = self._scans.get(replica)
+                if scan is None or scan.is_outdated(ages, now_ms):
+                    scan = self._scans[replica] = ExpiryScan(ages, now_ms)
+                scan.advance(replica.view, now_ms)
+                if scan.pending:
+                    command = command_pb2.Command(time_ms=now_ms, expire_messages=scan.pending[-1])
+                    # After a split, the command is rejected and the child's leader takes over.
+                    if not (await self._propose(replica, command)).chore.more:
+                        scan.pending.pop()
+                return not scan.is_finished
+        except errors.MailraftError as error:
+            log.info("shard %d: expunging old messages is postponed: %s", replica.group, error)
+            return False
 
     async def _maintain_shard(self, replica: Replica) -> bool:
         try:
@@ -86,16 +116,20 @@ class Housekeeper:
             return command_pb2.Command(reset_request_count=command_pb2.ResetRequestCount())
         return next(iter(task_queue.list_due_commands(replica.view, now_ms, 1)), None)
 
-    async def _step(self, replica: Replica, command: command_pb2.Command) -> bool:
+    async def _propose(self, replica: Replica, command: command_pb2.Command) -> command_pb2.Reply:
         self._settle(command)
         result = await replica.propose(command, deadline_s=self._now_s() + STEP_DEADLINE_S)
         assert isinstance(result.reply, command_pb2.Reply)
-        if result.reply.WhichOneof("outcome") == "refusal":
+        return result.reply
+
+    async def _step(self, replica: Replica, command: command_pb2.Command) -> bool:
+        reply = await self._propose(replica, command)
+        if reply.WhichOneof("outcome") == "refusal":
             # This is not expected to happen. Returning False prevents a busy loop.
             log.error(
                 "shard %d rejected a maintenance command: %s",
                 replica.group,
-                result.reply.refusal.message,
+                reply.refusal.message,
             )
             return False
         return True

@@ -109,6 +109,7 @@ def to_mailbox(
         mailbox.retention.SetInParent()
         mailbox.retention.expunge_after_ms = rule.expunge_after_ms
         mailbox.retention.max_messages = rule.messages_max
+        mailbox.retention.ignore_default = rule.ignore_default
         if rule.HasField("undelete_window_ms"):
             mailbox.retention.undelete_window_ms = rule.undelete_window_ms
     return mailbox
@@ -116,7 +117,9 @@ def to_mailbox(
 
 def to_retention_rule(requested: mailbox_pb2.Retention) -> record_pb2.RetentionRule:
     rule = record_pb2.RetentionRule(
-        expunge_after_ms=requested.expunge_after_ms, messages_max=requested.max_messages
+        expunge_after_ms=requested.expunge_after_ms,
+        messages_max=requested.max_messages,
+        ignore_default=requested.ignore_default,
     )
     if requested.HasField("undelete_window_ms"):
         rule.undelete_window_ms = requested.undelete_window_ms

@@ -14,6 +14,7 @@ from mailraft.node.services import stale_routes
 from mailraft.node.services.accounts import login_state, logins, mailboxes
 from mailraft.node.services.accounts.accounts import AccountHandler
 from mailraft.node.services.accounts.name_lookup import NameLookupHandler
+from mailraft.node.services.accounts.name_search import NameSearchHandler
 from mailraft.node.services.base import (
     BoundService,
     HandlerWrapper,
@@ -67,7 +68,7 @@ def create_services(
     structures = StructureService()
     accounts = AccountHandler()
     services = [
-        bind_service("AccountService", accounts),
+        bind_service("AccountService", accounts, NameSearchHandler()),
         bind_service("MailboxService", mailboxes, MailboxReadHandler(runner), recoverable),
         bind_service(
             "MessageService",

@@ -20,7 +20,7 @@ from mailraft.internal.v1 import pack_service_pb2
 from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2, session_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, limits, method_policies, principals
-from mailraft.wire.server import account_scope
+from mailraft.wire.server import account_scope, role_limits
 from mailraft.wire.server.account_scope import AccountScope
 
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
@@ -38,6 +38,7 @@ class Role(enum.StrEnum):
     OPERATOR = "operator"
     AUDITOR = "auditor"
     BACKUP = "backup"
+    WEB = "web"
 
     @property
     def is_server(self) -> bool:
@@ -89,6 +90,16 @@ FORWARDABLE = frozenset(
 _AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
 _CREATE_ACCOUNT = "/mailraft.v1.AccountService/CreateAccount"
+_MUTATIONS = frozenset(
+    path
+    for path, method in _METHODS.items()
+    if "write_options" in method.descriptor.input_type.fields_by_name
+)
+# The web process makes these calls at every login, without an actor.
+_WEB_SESSION_PATHS = (
+    "/mailraft.v1.DocumentService/WriteDocuments",
+    "/mailraft.v1.LoginService/RecordLogin",
+)
 # This table maps each request field of a batch item to the path of the corresponding RPC.
 _BATCH_ITEM_PATHS = {
     field.name: path
@@ -254,6 +265,7 @@ class AuditedCall(NamedTuple):
 
     method: str
     account: str
+    actor: str = ""
 
 
 def authorize_request(method: str, caller: Principal | None, request: Any) -> list[AuditedCall]:
@@ -274,6 +286,15 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
         for path, _ in calls:
             if caller.role not in TABLE[path]:
                 raise errors.MethodNotAllowedError(f"the role {caller.role} may not call {path}")
+    if caller.role is Role.WEB:
+        for _, each in calls:
+            role_limits.check_web_request(each)
+        changes = _select_calls(calls, _MUTATIONS)
+        return [each for each in changes if each.actor or each.method not in _WEB_SESSION_PATHS]
+    if caller.role is Role.GATEWAY:
+        for path, each in calls:
+            if path in _MUTATIONS:
+                role_limits.check_gateway_request(each)
     audited = _select_calls(calls, _ALWAYS_AUDITED)
     if caller.role is Role.OPERATOR:
         audited += sorted(set(_select_calls(calls, _AUDITED_FOR_OPERATORS)))
@@ -285,11 +306,17 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
 
 def _select_calls(calls: Iterable[tuple[str, Any]], paths: Container[str]) -> list[AuditedCall]:
     return [
-        AuditedCall(path, account)
+        AuditedCall(path, account, get_actor(request))
         for path, request in calls
         if path in paths
         for account in list_named_accounts(request)
     ]
+
+
+def get_actor(request: Any) -> str:
+    """Return the person or token for which a request makes a change, or "" if it names none."""
+    options = getattr(request, "write_options", None)
+    return "" if options is None else str(options.actor[: limits.ACCOUNT_ID_MAX_BYTES])
 
 
 def list_named_accounts(request: Any) -> list[str]:
@@ -333,8 +360,8 @@ class AuditEntry:
     """An entry for the audit log: a call, its caller, and whether the call was allowed.
 
     The audit log records every denied call, every administrative action or message read by an
-    operator, every change of a password, an alias or rights, every account deletion, and every
-    account that a gateway creates.
+    operator, every change of a password, an alias or rights, every account deletion, every
+    account that a gateway creates, and every change that the web process makes.
     """
 
     method: str
@@ -345,3 +372,4 @@ class AuditEntry:
     # This is the account or alias that the call names, or the one that a master user opens.
     account: str = ""
     rights_request: rights_pb2.SetRightsRequest | None = None  # Only SetRights has this.
+    actor: str = ""  # This is the person or token for which the caller states that it acts.

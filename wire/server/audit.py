@@ -61,6 +61,7 @@ class AuditLog:
             "outcome": "refused" if entry.denial_reason else "allowed",
             "method": entry.method.lstrip("/"),
             "caller": str(entry.caller or ""),
+            **({"actor": self._format_name(entry.actor)} if entry.actor else {}),
             **({"account": self._format_name(entry.account)} if entry.account else {}),
             "peer": entry.peer,
             **({"reason": entry.denial_reason} if entry.denial_reason else {}),

@@ -255,8 +255,8 @@ class _InterceptedMethod:
             if caller is not None and caller.accounts.is_limited and request is not raw:
                 request, merge_denials = self._filter_request(request, caller, context)
                 audited = access.authorize_request(self._path, caller, request)
-            for path, account in audited:
-                self._server.record(_make_entry(path, caller, context, "", account, request))
+            for each in audited:
+                self._server.record(_make_entry(each, caller, context, "", request))
         except errors.MailraftError as error:
             self._server.end(ServedCall(self._name, code=error.code.name))
             if isinstance(error, errors.PermissionDeniedError | errors.UnauthenticatedError):
@@ -296,8 +296,8 @@ class _InterceptedMethod:
             forbidden = [each for each in accounts if caller and each not in caller.accounts]
             accounts = (forbidden or accounts)[:1]
         for account in accounts:
-            entry = _make_entry(self._path, caller, context, denial_reason, account, request)
-            self._server.record(entry)
+            call = access.AuditedCall(self._path, account, access.get_actor(request))
+            self._server.record(_make_entry(call, caller, context, denial_reason, request))
 
     def _open_request_stream(
         self, context: Any, open_call: OpenCall, usage: CallerUsage | None, bytes_max: int | None
@@ -339,10 +339,12 @@ class _InterceptedMethod:
 
 
 def _make_entry(
-    path: str, caller: Principal | None, context: Any, reason: str, account: str, request: Any
+    call: access.AuditedCall, caller: Principal | None, context: Any, reason: str, request: Any
 ) -> AuditEntry:
     rights_request = request if isinstance(request, rights_pb2.SetRightsRequest) else None
-    return AuditEntry(path, caller, context.peer(), reason, account, rights_request)
+    return AuditEntry(
+        call.method, caller, context.peer(), reason, call.account, rights_request, call.actor
+    )
 
 
 def _charge_items(callers: CallerLimiter, usage: CallerUsage | None, request: Any) -> None:

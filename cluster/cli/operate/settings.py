@@ -113,6 +113,18 @@ SETTINGS = (
         parse_duration_ms,
     ),
     ClusterSetting(
+        "trash_expunge_after_ms",
+        "time in Trash until mail is expunged; 0: never",
+        _format_duration,
+        parse_duration_ms,
+    ),
+    ClusterSetting(
+        "junk_expunge_after_ms",
+        "time in Junk until mail is expunged; 0: never",
+        _format_duration,
+        parse_duration_ms,
+    ),
+    ClusterSetting(
         "default_consistency",
         "default consistency level of reads",
         *_build_enum_converters("Consistency", "CONSISTENCY_"),

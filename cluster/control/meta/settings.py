@@ -9,7 +9,7 @@ from mailraft.node.cold import settings as cold_settings
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import admin_pb2, common_pb2, error_pb2
-from mailraft.wire import feature_levels
+from mailraft.wire import expiry, feature_levels
 
 DEFAULTS = admin_pb2.Settings(
     default_consistency=common_pb2.CONSISTENCY_SESSION,
@@ -53,6 +53,8 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         unknown |= _LEVEL_4_FIELDS.intersection(request.fields)
     if head.feature_level < feature_levels.SPLITS:
         unknown |= _SPLIT_FIELDS.intersection(request.fields)
+    if head.feature_level < feature_levels.EXPIRY:
+        unknown |= set(expiry.SETTINGS.values()).intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)
@@ -86,6 +88,9 @@ def _check(settings: admin_pb2.Settings) -> None:
             error_pb2.ERROR_REASON_LEVEL_NOT_ALLOWED,
             "ACCEPTED can be the default only if allow_accepted is set",
         )
+    for name in expiry.SETTINGS.values():
+        if not expiry.is_valid_age(getattr(settings, name)):
+            raise bad_field_error(f"settings.{name}: {expiry.AGE_RULE}")
     if 0 < settings.split_bytes < SPLIT_BYTES_MIN:
         raise bad_field_error("settings.split_bytes: must be at least 1 MiB")
     if settings.cold_after_ms and settings.cold_recall:

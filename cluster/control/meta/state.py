@@ -101,6 +101,8 @@ def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy
         default_max_bytes=head.settings.default_max_bytes,
         default_max_messages=head.settings.default_max_messages,
         auto_split=head.settings.auto_split,
+        trash_expunge_after_ms=head.settings.trash_expunge_after_ms,
+        junk_expunge_after_ms=head.settings.junk_expunge_after_ms,
         **{name: getattr(head.settings, name) for name in cold_settings.FIELDS},
     )
     # Below this level a node may run 0.2.0, which changes the setting without a new epoch and

@@ -49,6 +49,8 @@ def update(context: CommandContext, command: command_pb2.UpdateMailbox) -> comma
         _rename_or_move(account, mailbox, command)
     if command.HasField("role") and command.role != mailbox.role:
         _set_role(account, mailbox, command.role)
+        # Choosing an old folder as the Trash must not expunge its messages at once.
+        mailbox.role_changed_ms = context.now_ms if command.record_role_change else 0
     if command.HasField("subscribed"):
         mailbox.subscribed = command.subscribed
     if command.HasField("sort_order"):

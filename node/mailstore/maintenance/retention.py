@@ -5,7 +5,7 @@ from __future__ import annotations
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
-from mailraft.node.mailstore.maintenance import task_queue
+from mailraft.node.mailstore.maintenance import expiry, task_queue
 from mailraft.node.mailstore.messages import expunge, memberships, selection
 from mailraft.node.mailstore.messages.selection import SelectedMessage
 from mailraft.node.mailstore.queries import queries
@@ -42,7 +42,9 @@ def is_expunging_rule(rule: record_pb2.RetentionRule) -> bool:
     return bool(rule.expunge_after_ms or rule.messages_max)
 
 
-def apply(account: AccountChange, number: int, due_ms: int) -> bool:
+def apply(
+    account: AccountChange, number: int, due_ms: int, *, keep_recoverable: bool = False
+) -> bool:
     """Expunge one batch of the messages that violate a mailbox's retention rule.
 
     Returns whether more such messages remain. The oldest messages are expunged first, at most 1,000
@@ -61,6 +63,8 @@ def apply(account: AccountChange, number: int, due_ms: int) -> bool:
         assert membership is not None
         too_old = rule.expunge_after_ms and membership.saved_ms + rule.expunge_after_ms <= now_ms
         if not (too_old or count < surplus):
+            break
+        if keep_recoverable and count >= surplus and expiry.must_wait(account, message):
             break
         if count >= account.context.step_messages:
             return True

@@ -101,7 +101,7 @@ _STEP_HANDLERS: dict[int, _StepHandler] = {
     task_queue.CLEAR_MAILBOX: _clear_mailbox,
     task_queue.FORGET_EXPUNGED: lambda account, task: expunge.purge_expired(account, task.due_ms),
     task_queue.APPLY_RETENTION: lambda account, task: retention.apply(
-        account, task.number, task.due_ms
+        account, task.number, task.due_ms, keep_recoverable=task.keep_recoverable
     ),
     task_queue.PURGE_MAILBOX: mailbox_tombstones.purge,
     task_queue.TRIM_CHANGES: _trim_changes,

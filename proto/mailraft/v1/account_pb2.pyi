@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import field_mask_pb2 as _field_mask_pb2
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from mailraft.v1 import common_pb2 as _common_pb2
 from mailraft.v1 import document_pb2 as _document_pb2
 import builtins as _builtins
@@ -20,6 +21,30 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _NameKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _NameKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NameKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    NAME_KIND_UNSPECIFIED: _NameKind.ValueType  # 0
+    NAME_KIND_USER: _NameKind.ValueType  # 1
+    """An account other than a team mailbox."""
+    NAME_KIND_TEAM: _NameKind.ValueType  # 2
+    """An account with the attribute mailraft.team."""
+    NAME_KIND_ALIAS: _NameKind.ValueType  # 3
+
+class NameKind(_NameKind, metaclass=_NameKindEnumTypeWrapper):
+    """What a name stands for."""
+
+NAME_KIND_UNSPECIFIED: NameKind.ValueType  # 0
+NAME_KIND_USER: NameKind.ValueType  # 1
+"""An account other than a team mailbox."""
+NAME_KIND_TEAM: NameKind.ValueType  # 2
+"""An account with the attribute mailraft.team."""
+NAME_KIND_ALIAS: NameKind.ValueType  # 3
+Global___NameKind: _TypeAlias = NameKind  # noqa: Y015
 
 @_typing.final
 class Account(_message.Message):
@@ -426,6 +451,93 @@ class ListAccountsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListAccountsResponse: _TypeAlias = ListAccountsResponse  # noqa: Y015
+
+@_typing.final
+class SearchNamesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    DOMAINS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    text: _builtins.str
+    """Returns only the names that contain this text, in any letter case. An international domain
+    matches in both of its encodings. At most 1,024 bytes, without a line break.
+    """
+    after: _builtins.str
+    """Returns only the names that follow this one, which need not exist."""
+    limit: _builtins.int
+    """The maximum number of names, with the default and the limit of a page size."""
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions:
+        """min_state must be empty, because a state token belongs to a single account."""
+
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___NameKind.ValueType]:
+        """At least one kind is required."""
+
+    @_builtins.property
+    def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If not empty, covers only the names in these domains, at most 1,000. An empty string stands for
+        the names without a domain.
+        """
+
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        kinds: _abc.Iterable[Global___NameKind.ValueType] | None = ...,
+        text: _builtins.str = ...,
+        domains: _abc.Iterable[_builtins.str] | None = ...,
+        after: _builtins.str = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "domains", b"domains", "kinds", b"kinds", "limit", b"limit", "read_options", b"read_options", "shard", b"shard", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SearchNamesRequest: _TypeAlias = SearchNamesRequest  # noqa: Y015
+
+@_typing.final
+class SearchNamesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVED_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    more: _builtins.bool
+    """True if more names match."""
+    total: _builtins.int
+    """The number of names of these kinds in these domains, regardless of `text` and `after`."""
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names, ordered by their case-folded NFC form and then by their own code points."""
+
+    def __init__(
+        self,
+        *,
+        served: _common_pb2.Served | None = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        more: _builtins.bool = ...,
+        total: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "names", b"names", "served", b"served", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SearchNamesResponse: _TypeAlias = SearchNamesResponse  # noqa: Y015
 
 @_typing.final
 class UpdateAccountRequest(_message.Message):

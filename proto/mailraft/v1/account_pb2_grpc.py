@@ -49,6 +49,11 @@ class AccountServiceStub:
                 request_serializer=mailraft_dot_v1_dot_account__pb2.ListAccountsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_account__pb2.ListAccountsResponse.FromString,
                 _registered_method=True)
+        self.SearchNames = channel.unary_unary(
+                '/mailraft.v1.AccountService/SearchNames',
+                request_serializer=mailraft_dot_v1_dot_account__pb2.SearchNamesRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_account__pb2.SearchNamesResponse.FromString,
+                _registered_method=True)
         self.UpdateAccount = channel.unary_unary(
                 '/mailraft.v1.AccountService/UpdateAccount',
                 request_serializer=mailraft_dot_v1_dot_account__pb2.UpdateAccountRequest.SerializeToString,
@@ -90,6 +95,16 @@ class AccountServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SearchNames(self, request, context):
+        """Searches and counts the names of the accounts and aliases of one shard, except for those that
+        hold mailraft's own records. To cover the cluster, merge the results of all shards of a map, and
+        repeat the search if a Served.map_epoch is newer than that map. The first call to a replica
+        takes longer, because it builds an index. Errors: SHARD_NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UpdateAccount(self, request, context):
         """Changes the quota, the attributes or the undelete window of an account. Errors: ETAG_MISMATCH,
         LIMIT_REACHED.
@@ -124,6 +139,11 @@ def add_AccountServiceServicer_to_server(servicer, server):
                     servicer.ListAccounts,
                     request_deserializer=mailraft_dot_v1_dot_account__pb2.ListAccountsRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_account__pb2.ListAccountsResponse.SerializeToString,
+            ),
+            'SearchNames': grpc.unary_unary_rpc_method_handler(
+                    servicer.SearchNames,
+                    request_deserializer=mailraft_dot_v1_dot_account__pb2.SearchNamesRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_account__pb2.SearchNamesResponse.SerializeToString,
             ),
             'UpdateAccount': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateAccount,
@@ -217,6 +237,33 @@ class AccountService:
             '/mailraft.v1.AccountService/ListAccounts',
             mailraft_dot_v1_dot_account__pb2.ListAccountsRequest.SerializeToString,
             mailraft_dot_v1_dot_account__pb2.ListAccountsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SearchNames(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.AccountService/SearchNames',
+            mailraft_dot_v1_dot_account__pb2.SearchNamesRequest.SerializeToString,
+            mailraft_dot_v1_dot_account__pb2.SearchNamesResponse.FromString,
             options,
             channel_credentials,
             insecure,

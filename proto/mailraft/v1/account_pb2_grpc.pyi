@@ -45,6 +45,12 @@ class AccountServiceStub:
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
     otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
     """
+    SearchNames: _grpc.UnaryUnaryMultiCallable[_account_pb2.SearchNamesRequest, _account_pb2.SearchNamesResponse]
+    """Searches and counts the names of the accounts and aliases of one shard, except for those that
+    hold mailraft's own records. To cover the cluster, merge the results of all shards of a map, and
+    repeat the search if a Served.map_epoch is newer than that map. The first call to a replica
+    takes longer, because it builds an index. Errors: SHARD_NOT_FOUND.
+    """
     UpdateAccount: _grpc.UnaryUnaryMultiCallable[_account_pb2.UpdateAccountRequest, _account_pb2.UpdateAccountResponse]
     """Changes the quota, the attributes or the undelete window of an account. Errors: ETAG_MISMATCH,
     LIMIT_REACHED.
@@ -71,6 +77,12 @@ class AccountServiceAsyncStub(AccountServiceStub):
     ListAccounts: _aio.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]  # type: ignore[assignment]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
     otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
+    """
+    SearchNames: _aio.UnaryUnaryMultiCallable[_account_pb2.SearchNamesRequest, _account_pb2.SearchNamesResponse]  # type: ignore[assignment]
+    """Searches and counts the names of the accounts and aliases of one shard, except for those that
+    hold mailraft's own records. To cover the cluster, merge the results of all shards of a map, and
+    repeat the search if a Served.map_epoch is newer than that map. The first call to a replica
+    takes longer, because it builds an index. Errors: SHARD_NOT_FOUND.
     """
     UpdateAccount: _aio.UnaryUnaryMultiCallable[_account_pb2.UpdateAccountRequest, _account_pb2.UpdateAccountResponse]  # type: ignore[assignment]
     """Changes the quota, the attributes or the undelete window of an account. Errors: ETAG_MISMATCH,
@@ -113,6 +125,18 @@ class AccountServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_account_pb2.ListAccountsResponse, _abc.Awaitable[_account_pb2.ListAccountsResponse]]:
         """Lists the accounts of all shards. Each account appears once, in an order that is stable but
         otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
+        """
+
+    @_abc_1.abstractmethod
+    def SearchNames(
+        self,
+        request: _account_pb2.SearchNamesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_account_pb2.SearchNamesResponse, _abc.Awaitable[_account_pb2.SearchNamesResponse]]:
+        """Searches and counts the names of the accounts and aliases of one shard, except for those that
+        hold mailraft's own records. To cover the cluster, merge the results of all shards of a map, and
+        repeat the search if a Served.map_epoch is newer than that map. The first call to a replica
+        takes longer, because it builds an index. Errors: SHARD_NOT_FOUND.
         """
 
     @_abc_1.abstractmethod

@@ -715,6 +715,8 @@ class Settings(_message.Message):
     AUTO_SPLIT_FIELD_NUMBER: _builtins.int
     SPLIT_BYTES_FIELD_NUMBER: _builtins.int
     SPLIT_WRITES_PER_S_FIELD_NUMBER: _builtins.int
+    TRASH_EXPUNGE_AFTER_MS_FIELD_NUMBER: _builtins.int
+    JUNK_EXPUNGE_AFTER_MS_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
     default_ack: _common_pb2.AckLevel.ValueType
@@ -763,6 +765,14 @@ class Settings(_message.Message):
     """
     split_writes_per_s: _builtins.int
     """The write rate above which a shard is split, if it lasts for ten minutes. 0 means 500."""
+    trash_expunge_after_ms: _builtins.int
+    """How long a message stays in a mailbox with the role TRASH before it is expunged, unless the
+    mailbox's Retention overrides it. The time counts from when the message was saved there, or from
+    when the mailbox got its role if that is later. 0 means never, and the minimum is one hour. This
+    field and the next require feature level 5.
+    """
+    junk_expunge_after_ms: _builtins.int
+    """The same for the role JUNK."""
     def __init__(
         self,
         *,
@@ -785,10 +795,12 @@ class Settings(_message.Message):
         auto_split: _builtins.bool = ...,
         split_bytes: _builtins.int = ...,
         split_writes_per_s: _builtins.int = ...,
+        trash_expunge_after_ms: _builtins.int = ...,
+        junk_expunge_after_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "split_bytes", b"split_bytes", "split_writes_per_s", b"split_writes_per_s", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "junk_expunge_after_ms", b"junk_expunge_after_ms", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "split_bytes", b"split_bytes", "split_writes_per_s", b"split_writes_per_s", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -431,6 +431,7 @@ class WriteOptions(_message.Message):
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     PRINCIPAL_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
     ack: Global___AckLevel.ValueType
     replicas: _builtins.int
     """For REPLICAS: the number of voters, which must be at least a majority (the same as QUORUM). It
@@ -444,6 +445,10 @@ class WriteOptions(_message.Message):
     """See ReadOptions.incarnation. From feature level 4, the check is atomic with the mutation. At
     lower levels, the leader checks just before it proposes the mutation.
     """
+    actor: _builtins.str
+    """The person or token for which the caller makes this change. The audit log records its first 255
+    characters. It grants and restricts nothing, and servers before 0.6.0 ignore it.
+    """
     @_builtins.property
     def principal(self) -> Global___Principal:
         """Limits the mutation to the rights that this user has when it is applied."""
@@ -456,10 +461,11 @@ class WriteOptions(_message.Message):
         if_in_state: _builtins.str = ...,
         incarnation: _builtins.str = ...,
         principal: Global___Principal | None = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["principal", b"principal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "principal", b"principal", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ack", b"ack", "actor", b"actor", "if_in_state", b"if_in_state", "incarnation", b"incarnation", "principal", b"principal", "replicas", b"replicas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

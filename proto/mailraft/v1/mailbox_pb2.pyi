@@ -131,7 +131,7 @@ class Mailbox(_message.Message):
 
     @_builtins.property
     def retention(self) -> Global___Retention:
-        """If absent, no message is removed by age or count, and the account's undelete window applies."""
+        """If absent, the cluster's age for the mailbox's role and the account's undelete window apply."""
 
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -188,9 +188,11 @@ class Retention(_message.Message):
     EXPUNGE_AFTER_MS_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
     MAX_MESSAGES_FIELD_NUMBER: _builtins.int
+    IGNORE_DEFAULT_FIELD_NUMBER: _builtins.int
     expunge_after_ms: _builtins.int
     """Messages that were saved in this mailbox longer ago than this are expunged from it, within
-    about an hour. 0 means never.
+    about an hour. From feature level 5, they wait while the quota leaves no room to keep them for
+    undeletion. 0 means the cluster's setting for the roles TRASH and JUNK, and otherwise never.
     """
     undelete_window_ms: _builtins.int
     """How long messages that were expunged from this mailbox can be undeleted. If absent, the
@@ -200,16 +202,21 @@ class Retention(_message.Message):
     """If the mailbox has more messages than this, those that were saved first are expunged from it,
     within about an hour. 0 means no limit.
     """
+    ignore_default: _builtins.bool
+    """Exempts the mailbox from Settings.trash_expunge_after_ms and Settings.junk_expunge_after_ms.
+    Requires feature level 5; older nodes ignore it.
+    """
     def __init__(
         self,
         *,
         expunge_after_ms: _builtins.int = ...,
         undelete_window_ms: _builtins.int | None = ...,
         max_messages: _builtins.int = ...,
+        ignore_default: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms", "expunge_after_ms", b"expunge_after_ms", "max_messages", b"max_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms", "expunge_after_ms", b"expunge_after_ms", "ignore_default", b"ignore_default", "max_messages", b"max_messages", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__undelete_window_ms: _TypeAlias = _typing.Literal["undelete_window_ms"]  # noqa: Y015
     _WhichOneofArgType__undelete_window_ms: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms"]  # noqa: Y015

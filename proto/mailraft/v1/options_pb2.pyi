@@ -113,6 +113,10 @@ class MethodPolicy(_message.Message):
         """An observer who can read the status of the cluster, but no mail."""
         ROLE_BACKUP: MethodPolicy._Role.ValueType  # 7
         """A process that takes backups. It can read all stored data, but change nothing."""
+        ROLE_WEB: MethodPolicy._Role.ValueType  # 8
+        """The process that serves the web pages and the provisioning API. It manages
+        accounts, but can neither read a message body nor change the cluster.
+        """
 
     class Role(_Role, metaclass=_RoleEnumTypeWrapper):
         """The role of a caller, which is the organizational unit (OU) of its certificate."""
@@ -135,6 +139,10 @@ class MethodPolicy(_message.Message):
     """An observer who can read the status of the cluster, but no mail."""
     ROLE_BACKUP: MethodPolicy.Role.ValueType  # 7
     """A process that takes backups. It can read all stored data, but change nothing."""
+    ROLE_WEB: MethodPolicy.Role.ValueType  # 8
+    """The process that serves the web pages and the provisioning API. It manages
+    accounts, but can neither read a message body nor change the cluster.
+    """
 
     class _Audit:
         ValueType = _typing.NewType("ValueType", _builtins.int)

@@ -40,6 +40,7 @@ NAMES = {
     Role.OPERATOR: "admin",
     Role.AUDITOR: "auditor",
     Role.BACKUP: "backup",
+    Role.WEB: "pages",
 }
 DENIAL_TIMEOUT_S = 30.0  # A denial is immediate, but the machine may be busy.
 CONCURRENT_CALLS = 16
@@ -53,6 +54,7 @@ async def ports(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Servi
     """Start a node and a router."""
     async with serve_node_and_router(tmp_path_factory.mktemp("roles")) as both:
         authority.issue(both.certs, "backup", Role.BACKUP)
+        authority.issue(both.certs, "pages", Role.WEB)
         yield both
 
 

@@ -159,6 +159,7 @@ class Command(_message.Message):
     RESET_REQUEST_COUNT_FIELD_NUMBER: _builtins.int
     UPDATE_NAME_POINTERS_FIELD_NUMBER: _builtins.int
     SET_RIGHTS_FIELD_NUMBER: _builtins.int
+    EXPIRE_MESSAGES_FIELD_NUMBER: _builtins.int
     body_base: _builtins.int
     """The ordinal of the command's first body within the entry (`body_count` is the number of its
     bodies). Both are set when the entry is built, so that applying a command never requires the
@@ -256,6 +257,8 @@ class Command(_message.Message):
     def update_name_pointers(self) -> Global___UpdateNamePointers: ...
     @_builtins.property
     def set_rights(self) -> Global___SetRights: ...
+    @_builtins.property
+    def expire_messages(self) -> Global___ExpireMessages: ...
     def __init__(
         self,
         *,
@@ -298,12 +301,13 @@ class Command(_message.Message):
         reset_request_count: Global___ResetRequestCount | None = ...,
         update_name_pointers: Global___UpdateNamePointers | None = ...,
         set_rights: Global___SetRights | None = ...,
+        expire_messages: Global___ExpireMessages | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights", "expire_messages"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -534,6 +538,7 @@ class UpdateMailbox(_message.Message):
     UID_VALIDITY_FIELD_NUMBER: _builtins.int
     UID_NEXT_FIELD_NUMBER: _builtins.int
     MODSEQ_FLOOR_FIELD_NUMBER: _builtins.int
+    RECORD_ROLE_CHANGE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     mailbox: _builtins.int
     parent: _builtins.int
@@ -557,6 +562,8 @@ class UpdateMailbox(_message.Message):
     """If not 0, raises the MODSEQ of the account and the mailbox above this. Changes since a lower
     MODSEQ can no longer be listed.
     """
+    record_role_change: _builtins.bool
+    """If true, a change of the role sets MailboxRecord.role_changed_ms."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Attribute]: ...
     @_builtins.property
@@ -586,10 +593,11 @@ class UpdateMailbox(_message.Message):
         uid_validity: _builtins.int = ...,
         uid_next: _builtins.int = ...,
         modseq_floor: _builtins.int = ...,
+        record_role_change: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "if_in_state", b"if_in_state", "if_object", b"if_object", "name", b"name", "parent", b"parent", "retention", b"retention", "role", b"role", "sort_order", b"sort_order", "subscribed", b"subscribed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "account_id", b"account_id", "attributes", b"attributes", "if_in_state", b"if_in_state", "if_object", b"if_object", "mailbox", b"mailbox", "modseq_floor", b"modseq_floor", "name", b"name", "parent", b"parent", "retention", b"retention", "role", b"role", "set_attributes", b"set_attributes", "set_retention", b"set_retention", "sort_order", b"sort_order", "subscribed", b"subscribed", "uid_next", b"uid_next", "uid_validity", b"uid_validity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "_parent", b"_parent", "_role", b"_role", "_sort_order", b"_sort_order", "_subscribed", b"_subscribed", "account_id", b"account_id", "attributes", b"attributes", "if_in_state", b"if_in_state", "if_object", b"if_object", "mailbox", b"mailbox", "modseq_floor", b"modseq_floor", "name", b"name", "parent", b"parent", "record_role_change", b"record_role_change", "retention", b"retention", "role", b"role", "set_attributes", b"set_attributes", "set_retention", b"set_retention", "sort_order", b"sort_order", "subscribed", b"subscribed", "uid_next", b"uid_next", "uid_validity", b"uid_validity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
     _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
@@ -1632,6 +1640,7 @@ class DoChore(_message.Message):
     DUE_MS_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     KEEP_MODSEQ_FLOOR_FIELD_NUMBER: _builtins.int
+    KEEP_RECOVERABLE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     kind: Global___ChoreKind.ValueType
     due_ms: _builtins.int
@@ -1641,6 +1650,8 @@ class DoChore(_message.Message):
     """If true, trimming never lowers AccountRecord.trimmed_modseq, which a MODSEQ jump may have
     raised.
     """
+    keep_recoverable: _builtins.bool
+    """If true, a retention rule does not expunge a message by age while it could not be undeleted."""
     def __init__(
         self,
         *,
@@ -1649,14 +1660,45 @@ class DoChore(_message.Message):
         due_ms: _builtins.int = ...,
         number: _builtins.int = ...,
         keep_modseq_floor: _builtins.bool = ...,
+        keep_recoverable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "due_ms", b"due_ms", "keep_modseq_floor", b"keep_modseq_floor", "kind", b"kind", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "due_ms", b"due_ms", "keep_modseq_floor", b"keep_modseq_floor", "keep_recoverable", b"keep_recoverable", "kind", b"kind", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DoChore: _TypeAlias = DoChore  # noqa: Y015
+
+@_typing.final
+class ExpireMessages(_message.Message):
+    """Expunges one batch of old messages from the mailbox that has a role, unless its retention rule
+    overrides the cluster's setting. The reply is a ChoreOutcome.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    AFTER_MS_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    role: _builtins.int
+    after_ms: _builtins.int
+    """The cluster's setting for the role when the command was proposed."""
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        role: _builtins.int = ...,
+        after_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "after_ms", b"after_ms", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExpireMessages: _TypeAlias = ExpireMessages  # noqa: Y015
 
 @_typing.final
 class BeginUpload(_message.Message):

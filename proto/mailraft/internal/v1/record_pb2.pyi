@@ -738,6 +738,7 @@ class MailboxRecord(_message.Message):
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     RETENTION_FIELD_NUMBER: _builtins.int
     RETENTION_DUE_MS_FIELD_NUMBER: _builtins.int
+    ROLE_CHANGED_MS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     mailbox: _builtins.int
     parent: _builtins.int
@@ -760,6 +761,8 @@ class MailboxRecord(_message.Message):
     size_bytes: _builtins.int
     retention_due_ms: _builtins.int
     """The time at which the retention rule is applied next. 0 if the rule removes no messages."""
+    role_changed_ms: _builtins.int
+    """When the mailbox got the role TRASH or JUNK, if that was after its creation."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]:
         """Sorted by key. Keys are unique."""
@@ -788,10 +791,11 @@ class MailboxRecord(_message.Message):
         attributes: _abc.Iterable[Global___Attribute] | None = ...,
         retention: Global___RetentionRule | None = ...,
         retention_due_ms: _builtins.int = ...,
+        role_changed_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["retention", b"retention"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_modseq", b"created_modseq", "deleted_messages", b"deleted_messages", "format", b"format", "highest_modseq", b"highest_modseq", "mailbox", b"mailbox", "name", b"name", "object_modseq", b"object_modseq", "parent", b"parent", "retention", b"retention", "retention_due_ms", b"retention_due_ms", "role", b"role", "size_bytes", b"size_bytes", "sort_order", b"sort_order", "subscribed", b"subscribed", "total_messages", b"total_messages", "uid_next", b"uid_next", "uid_validity", b"uid_validity", "unseen_messages", b"unseen_messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_modseq", b"created_modseq", "deleted_messages", b"deleted_messages", "format", b"format", "highest_modseq", b"highest_modseq", "mailbox", b"mailbox", "name", b"name", "object_modseq", b"object_modseq", "parent", b"parent", "retention", b"retention", "retention_due_ms", b"retention_due_ms", "role", b"role", "role_changed_ms", b"role_changed_ms", "size_bytes", b"size_bytes", "sort_order", b"sort_order", "subscribed", b"subscribed", "total_messages", b"total_messages", "uid_next", b"uid_next", "uid_validity", b"uid_validity", "unseen_messages", b"unseen_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -806,22 +810,26 @@ class RetentionRule(_message.Message):
     EXPUNGE_AFTER_MS_FIELD_NUMBER: _builtins.int
     MESSAGES_MAX_FIELD_NUMBER: _builtins.int
     UNDELETE_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    IGNORE_DEFAULT_FIELD_NUMBER: _builtins.int
     expunge_after_ms: _builtins.int
     """The age at which a message is expunged. 0 means never."""
     messages_max: _builtins.int
     """The maximum number of messages. The oldest are expunged first. 0 means no limit."""
     undelete_window_ms: _builtins.int
     """If absent, the account's undelete window applies. 0 disables undeletion."""
+    ignore_default: _builtins.bool
+    """If true, ExpireMessages leaves the mailbox alone."""
     def __init__(
         self,
         *,
         expunge_after_ms: _builtins.int = ...,
         messages_max: _builtins.int = ...,
         undelete_window_ms: _builtins.int | None = ...,
+        ignore_default: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms", "expunge_after_ms", b"expunge_after_ms", "messages_max", b"messages_max", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms", "expunge_after_ms", b"expunge_after_ms", "ignore_default", b"ignore_default", "messages_max", b"messages_max", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__undelete_window_ms: _TypeAlias = _typing.Literal["undelete_window_ms"]  # noqa: Y015
     _WhichOneofArgType__undelete_window_ms: _TypeAlias = _typing.Literal["_undelete_window_ms", b"_undelete_window_ms"]  # noqa: Y015

@@ -184,7 +184,7 @@ def test_every_rpc_that_reads_a_whole_shard_is_known():
         each.name
         for each in METHODS.values()
         if each.route in (Route.SHARD, Route.EVERY_SHARD) and "SessionService" not in each.path
-    } == {"ListAccounts", "ListAliases", "ListDueDocuments", "WatchShard"}
+    } == {"ListAccounts", "ListAliases", "ListDueDocuments", "SearchNames", "WatchShard"}
 
 
 async def test_calls_in_progress_complete(nodes, mail, monkeypatch):

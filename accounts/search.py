@@ -1,0 +1,142 @@
+"""Lists, searches and counts accounts and aliases in name order, without reading all of them.
+
+`text` matches any part of a name, in any letter case. `domains` limits the result: None allows all
+domains, an empty collection allows none, and "" stands for the names without a domain. All
+functions raise UnimplementedError if a server is older than 0.6.0.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Final, Generic, TypeAlias, TypeVar
+
+from mailraft.client import AsyncClient, Consistency
+from mailraft.client.alias_listing import STALE_MAPS_MAX
+from mailraft.common.concurrency import run_concurrently
+from mailraft.router.core.map_refresh import REFRESH_INTERVAL_S
+from mailraft.v1 import account_pb2, login_pb2
+from mailraft.wire import errors, limits
+from mailraft.wire.name_search import get_sort_key
+
+USER: Final = account_pb2.NAME_KIND_USER
+TEAM: Final = account_pb2.NAME_KIND_TEAM
+ALIAS: Final = account_pb2.NAME_KIND_ALIAS
+CONCURRENT_CALLS_MAX: Final = 64
+# The first search of a replica waits until its names are indexed.
+SEARCH_DEADLINE_S: Final = 30.0
+
+Item = TypeVar("Item")
+Kinds: TypeAlias = "Collection[account_pb2.NameKind.ValueType]"
+
+
+@dataclass(frozen=True, slots=True)
+class SearchPage(Generic[Item]):
+    """One page of results. `next_after` requests the next page, and is empty on the last one.
+
+    `total` counts all names of the requested kinds and domains, whether or not they match the text.
+    """
+
+    items: list[Item]
+    next_after: str
+    total: int
+
+
+async def search_accounts(
+    client: AsyncClient,
+    text: str = "",
+    *,
+    domains: Collection[str] | None = None,
+    kinds: Kinds = (USER, TEAM),
+    after: str = "",
+    limit: int = 50,
+) -> SearchPage[account_pb2.Account]:
+    """Return the matching accounts whose names follow `after`."""
+    page = await search_names(client, kinds, text, domains=domains, after=after, limit=limit)
+    return await _read_items(page, partial(client.get_account, consistency=Consistency.LEASE))
+
+
+async def search_aliases(
+    client: AsyncClient,
+    text: str = "",
+    *,
+    domains: Collection[str] | None = None,
+    after: str = "",
+    limit: int = 50,
+) -> SearchPage[login_pb2.Alias]:
+    """Return the matching aliases whose names follow `after`."""
+    page = await search_names(client, [ALIAS], text, domains=domains, after=after, limit=limit)
+    return await _read_items(page, client.get_alias)
+
+
+async def count_names(
+    client: AsyncClient, kinds: Kinds, domains: Collection[str] | None = None
+) -> int:
+    """Return the number of names of some kinds, which reflects every completed change."""
+    return (await search_names(client, kinds, domains=domains, limit=1)).total
+
+
+async def search_names(
+    client: AsyncClient,
+    kinds: Kinds,
+    text: str = "",
+    *,
+    domains: Collection[str] | None = None,
+    after: str = "",
+    limit: int = 50,
+) -> SearchPage[str]:
+    """Return the matching names of all shards, or raise the error of a shard that is unreadable."""
+    if not 1 <= limit <= limits.PAGE_SIZE_MAX:
+        raise errors.BadFieldError(f"limit: must be from 1 to {limits.PAGE_SIZE_MAX}")
+    if domains is not None and not domains:
+        return SearchPage([], "", 0)
+    search = partial(
+        client.search_names,
+        kinds=kinds,
+        text=text,
+        domains=domains or (),
+        after=after,
+        limit=limit,
+        consistency=Consistency.LEASE,
+        deadline_s=SEARCH_DEADLINE_S,
+    )
+    responses = await _query_all_shards(client, search)
+    merged = heapq.merge(*(each.names for each in responses), key=get_sort_key)
+    names = list(islice(merged, limit + 1))
+    has_more = len(names) > limit or any(each.more for each in responses)
+    total = sum(each.total for each in responses)
+    return SearchPage(names[:limit], names[limit - 1] if has_more else "", total)
+
+
+async def _query_all_shards(
+    client: AsyncClient, search: Callable[[int], Awaitable[account_pb2.SearchNamesResponse]]
+) -> list[account_pb2.SearchNamesResponse]:
+    for _ in range(STALE_MAPS_MAX):
+        cluster_map = await client.cluster_map()
+        calls = (partial(search, each.id) for each in cluster_map.shards)
+        responses = await run_concurrently(calls, CONCURRENT_CALLS_MAX)
+        # In a newer map, a shard may have passed some of its names to a child.
+        if all(each.served.map_epoch <= cluster_map.epoch for each in responses):
+            return responses
+        await asyncio.sleep(REFRESH_INTERVAL_S)
+    raise errors.StaleRouteError("the search cannot obtain the current cluster map")
+
+
+async def _read_items(
+    page: SearchPage[str], read: Callable[[str], Awaitable[Item]]
+) -> SearchPage[Item]:
+    """Read what the names of a page stand for, and leave out those that have just been deleted."""
+    found: dict[str, Item] = {}
+
+    async def read_one(name: str) -> None:
+        with contextlib.suppress(errors.AccountNotFoundError, errors.AliasNotFoundError):
+            found[name] = await read(name)
+
+    await run_concurrently((partial(read_one, each) for each in page.items), CONCURRENT_CALLS_MAX)
+    items = [found[each] for each in page.items if each in found]
+    return SearchPage(items, page.next_after, page.total)

@@ -1,0 +1,115 @@
+"""The SearchNames RPC, which lists, searches and counts the accounts and aliases of a shard."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from itertools import islice
+
+from mailraft.node.common.interfaces import Effect
+from mailraft.node.query_index.shard_names import ShardNames
+from mailraft.node.replica.shard import Replica
+from mailraft.node.services import read_levels, stale_routes, validate
+from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.time_slicing import CallTimeSlice
+from mailraft.v1 import account_pb2 as pb
+from mailraft.wire import errors, limits, name_search
+from mailraft.wire.addresses import ascii_domain
+
+_KINDS = frozenset({pb.NAME_KIND_USER, pb.NAME_KIND_TEAM, pb.NAME_KIND_ALIAS})
+
+
+class NameSearchHandler:
+    """Keeps an index for each replica that has been searched, until its state is replaced."""
+
+    def __init__(self) -> None:
+        self._indexes: dict[Replica, tuple[ShardNames, Callable[[], None]]] = {}
+
+    async def SearchNames(
+        self, request: pb.SearchNamesRequest, call: HandlerCall
+    ) -> pb.SearchNamesResponse:
+        _validate(request)
+        limit, text = validate.resolve_page_size(request.limit), name_search.fold_text(request.text)
+        level = read_levels.resolve_read_level(request.read_options, call)
+        replica = read_levels.find_shard_replica(
+            request.shard, request.read_options.require_replica, call
+        )
+        point = await read_levels.wait_for_level(replica, level, call)
+        kinds, domains, time_slice = set(request.kinds), set[str](), CallTimeSlice()
+        for domain in request.domains:
+            domains.add(ascii_domain(domain))
+            await time_slice.yield_if_expired()
+        while True:
+            # A snapshot or a split can invalidate the index during each pause.
+            index = self._open_index(replica, call)
+            if self._build(replica, index, time_slice):
+                lists = index.select(kinds, domains)
+                if not text or all(_repeat(each.summarize_next, time_slice) for each in lists):
+                    break
+            if call.node.now_s() >= call.deadline_s:
+                raise errors.DeadlineExceededError("the names are still being indexed; try again")
+            await time_slice.yield_if_expired()
+        matches = (each.search(text, request.after) for each in lists)
+        names = list(islice(heapq.merge(*matches, key=name_search.get_sort_key), limit + 1))
+        served = read_levels.make_served(replica, point, call)
+        served.index = replica.applied_index
+        return pb.SearchNamesResponse(
+            served=served, names=names[:limit], more=len(names) > limit, total=sum(map(len, lists))
+        )
+
+    def _open_index(self, replica: Replica, call: HandlerCall) -> ShardNames:
+        if replica.stopped:
+            raise errors.ShuttingDownError("the shard's replica on this node has stopped")
+        slots = stale_routes.read_listed_slots(replica, call)
+        if replica in self._indexes:
+            index, _ = self._indexes[replica]
+            if index.slots == slots:
+                return index
+            self._drop_index(replica)
+        index = ShardNames(replica.view, slots)
+
+        def on_applied(effects: tuple[Effect, ...]) -> None:
+            if replica.stopped or replica.view is not index.view:
+                self._drop_index(replica)
+            else:
+                index.apply(effects)
+
+        self._indexes[replica] = index, replica.listen(on_applied, background=True)
+        return index
+
+    def _build(self, replica: Replica, index: ShardNames, time_slice: CallTimeSlice) -> bool:
+        try:
+            return _repeat(index.read_next, time_slice)
+        except BaseException:
+            self._drop_index(replica)  # Its scan has ended, so it would appear to be complete.
+            raise
+
+    def _drop_index(self, replica: Replica) -> None:
+        _, unsubscribe = self._indexes.pop(replica)
+        unsubscribe()
+
+
+def _repeat(step: Callable[[], bool], time_slice: CallTimeSlice) -> bool:
+    """Repeat a step while it finds work, and return whether it finished within the time slice."""
+    while step():
+        if time_slice.is_expired():
+            return False
+    return True
+
+
+def _validate(request: pb.SearchNamesRequest) -> None:
+    if request.read_options.min_state:
+        raise validate.bad_field_error(
+            "read_options.min_state",
+            "must be empty because a state token applies to a single account",
+        )
+    if not request.kinds or not _KINDS.issuperset(request.kinds):
+        raise validate.bad_field_error("kinds", "must contain one or more of: USER, TEAM, ALIAS")
+    if len(request.domains) > name_search.DOMAINS_MAX:
+        raise validate.bad_field_error(
+            "domains", f"must contain at most {name_search.DOMAINS_MAX} domains"
+        )
+    validate.check_size(request.text, "text", name_search.TEXT_MAX_BYTES, minimum=0)
+    if "\n" in request.text:
+        raise validate.bad_field_error("text", "must not contain a line break")
+    validate.check_size(request.after, "after", limits.ACCOUNT_ID_MAX_BYTES, minimum=0)

@@ -1,0 +1,59 @@
+"""The rules of SearchNames that nodes and their callers share: order, domains and hidden names."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import unicodedata
+from typing import Final
+
+import idna
+
+from mailraft.wire.addresses import MailAddress, ascii_domain
+
+GROUP_ACCOUNT_PREFIX: Final = "$group:"
+TEAM_ATTRIBUTE: Final = "mailraft.team"
+# The targets of the alias with this local part are `@old` and `@new`, in this order.
+DOMAIN_INTENT_USER: Final = "mailraft.rename"
+DOMAINS_MAX: Final = 1_000
+TEXT_MAX_BYTES: Final = 1_024
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether an account or an alias holds records of mailraft instead of receiving mail."""
+    return name.startswith((GROUP_ACCOUNT_PREFIX, f"{DOMAIN_INTENT_USER}@"))
+
+
+def fold_text(text: str) -> str:
+    """Return the form in which a search compares text."""
+    return text.lower() if text.isascii() else unicodedata.normalize("NFC", text.casefold())
+
+
+def get_sort_key(name: str) -> tuple[str, str]:
+    """Return the key that orders names alphabetically, regardless of letter case."""
+    return fold_text(name), name
+
+
+def get_domain(name: str) -> str:
+    """Return the domain of a name in lower-case ASCII, or "" if it has none."""
+    return _convert_domain(MailAddress.parse(name).domain)[0]
+
+
+def get_searched_text(name: str) -> str:
+    """Return the folded name, with a line for each other encoding of an international domain."""
+    folded = fold_text(name)
+    if folded.isascii() and "xn--" not in folded:
+        return folded
+    local_part, domain = MailAddress.parse(name)
+    others = (MailAddress(local_part, each).to_unquoted() for each in _convert_domain(domain))
+    return "\n".join(dict.fromkeys((folded, *map(fold_text, others))))
+
+
+@functools.lru_cache(maxsize=1024)
+def _convert_domain(domain: str) -> tuple[str, str]:
+    """Return a domain as A-labels and as U-labels (RFC 5890)."""
+    encoded = decoded = ascii_domain(domain)
+    if "xn--" in encoded:
+        with contextlib.suppress(UnicodeError):
+            decoded = idna.decode(encoded)
+    return encoded, decoded

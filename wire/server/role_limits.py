@@ -1,0 +1,72 @@
+"""The limits on the requests of the roles web and gateway, within the RPCs that they may call.
+
+Each rule depends only on the request. A router can therefore enforce it before it combines the
+request with those of other callers, after which a node no longer knows the role.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from mailraft.v1 import document_pb2, mailbox_pb2
+from mailraft.wire import errors
+
+_WEB_PREFIX: Final = "web/"
+_QUEUE_PREFIX: Final = "queue/"
+_WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/")
+_WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/")
+
+
+def check_web_request(request: Any) -> None:
+    """Raise MethodNotAllowedError if a request needs more rights than the web process has."""
+    action = "read the content of these documents"
+    match request:
+        case document_pb2.GetDocumentsRequest():
+            is_allowed = all(map(_is_readable, request.names))
+        case document_pb2.ListDocumentsRequest(with_content=True):
+            is_allowed = request.prefix.startswith(_WEB_READABLE)
+        case document_pb2.ListDueDocumentsRequest(with_content=True):
+            # The chunks of a queued message have no due time, so they are never listed.
+            prefixes = (*_WEB_READABLE, _QUEUE_PREFIX)
+            is_allowed = all(f"{each}/".startswith(prefixes) for each in request.collections)
+        case document_pb2.WriteDocumentsRequest():
+            is_allowed, action = all(map(_is_writable, request.changes)), "change these documents"
+        case mailbox_pb2.DeleteMailboxRequest():
+            is_allowed, action = not request.force, "delete a mailbox with its messages"
+        case _:
+            return
+    if not is_allowed:
+        raise errors.MethodNotAllowedError(f"the role web may not {action}")
+
+
+def check_gateway_request(request: Any) -> None:
+    """Raise MethodNotAllowedError if a request changes a document of the web process.
+
+    Those documents are authenticated, but a gateway could otherwise put back a revoked one.
+    """
+    if isinstance(request, document_pb2.WriteDocumentsRequest):
+        changes = request.changes
+    elif "document_changes" in request.DESCRIPTOR.fields_by_name:
+        changes = request.document_changes
+    else:
+        return
+    if any(each.name.startswith(_WEB_PREFIX) for each in changes):
+        raise errors.MethodNotAllowedError(
+            f"the role gateway may not change the documents in {_WEB_PREFIX}"
+        )
+
+
+def _is_queue_entry(name: str) -> bool:
+    """Return whether a document is the envelope of a queued message, as opposed to a chunk."""
+    return name.startswith(_QUEUE_PREFIX) and name.count("/") == 2
+
+
+def _is_readable(name: str) -> bool:
+    return name.startswith(_WEB_READABLE) or _is_queue_entry(name)
+
+
+def _is_writable(change: document_pb2.DocumentChange) -> bool:
+    if not change.name.startswith(_QUEUE_PREFIX):
+        return change.name.startswith(_WEB_WRITABLE)
+    # A put could give a message another recipient, and a due time would get a chunk listed.
+    return change.HasField("delete") or (change.HasField("update") and _is_queue_entry(change.name))
