@@ -30,6 +30,7 @@ from mailraft.cluster.process.settings import (
     ProcessSettings,
     RouterSettings,
     ServerSettings,
+    WebSettings,
 )
 
 DOCS = Path(__file__).parent.parent / "docs"
@@ -112,6 +113,7 @@ def render_configuration_page() -> str:
         ("Node", NodeSettings, set(NodeSettings.model_fields) - servers),
         ("Router", RouterSettings, set(RouterSettings.model_fields) - servers),
         ("Gateway", GatewaySettings, set(GatewaySettings.model_fields) - shared),
+        ("Web process", WebSettings, set(WebSettings.model_fields) - shared),
     )
     parts = [CONFIGURATION]
     headers = ("setting", "type", "default", "environment", "meaning")

@@ -1,34 +1,40 @@
-"""Builds a gateway's login back ends from its settings. No connection is opened yet."""
+"""Builds the login back ends of a process from its settings. No connection is opened yet."""
 
 from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
+from mailraft.cluster.process.settings.gateway.logins import LoginBackendSettings, LoginSettings
 from mailraft.gateway.auth.authenticator import Authenticator
 from mailraft.gateway.auth.ldap import LdapAuthenticator
 from mailraft.gateway.auth.ldap_worker import LdapOptions
 from mailraft.gateway.auth.logins import LoginOptions
 
 
-def build_login_options(settings: GatewaySettings) -> LoginOptions:
-    """Return the back ends and master users. Raises SettingsError."""
-    return LoginOptions(
+def build_login_options(settings: LoginBackendSettings) -> LoginOptions:
+    """Return the back ends and, for a gateway, the master users. Raises SettingsError."""
+    options = LoginOptions(
         [
             name if name == "store" else _BUILDERS[name](settings)
             for name in settings.login_backends
         ],
-        settings.master_users,
-        settings.master_user_separator,
-        settings.login_recipient_domains,
+        recipient_domains=settings.login_recipient_domains,
+    )
+    if not isinstance(settings, LoginSettings):
+        return options
+    return replace(
+        options,
+        master_users=settings.master_users,
+        master_separator=settings.master_user_separator,
     )
 
 
-def _build_hook(settings: GatewaySettings) -> Authenticator:
+def _build_hook(settings: LoginBackendSettings) -> Authenticator:
     require_extra("hook", "aiohttp", "hook", "the HTTP hook")
     from mailraft.gateway.auth.hook import HookAuthenticator  # It needs the extra.
 
@@ -44,7 +50,7 @@ def _build_hook(settings: GatewaySettings) -> Authenticator:
     )
 
 
-def _build_ldap(settings: GatewaySettings) -> Authenticator:
+def _build_ldap(settings: LoginBackendSettings) -> Authenticator:
     require_extra("ldap", "bonsai", "ldap", "the LDAP back end")
     ldap = settings.ldap
     assert ldap is not None
@@ -74,7 +80,7 @@ def _build_ldap(settings: GatewaySettings) -> Authenticator:
     return LdapAuthenticator(options)
 
 
-def _build_oauth(settings: GatewaySettings) -> Authenticator:
+def _build_oauth(settings: LoginBackendSettings) -> Authenticator:
     for module in ("aiohttp", "jwt"):
         require_extra("oauth", module, "oauth", "the OAuth back end")
     from mailraft.gateway.auth.oauth import OAuthAuthenticator, OAuthOptions  # They need the extra.
@@ -103,7 +109,7 @@ def _load_authorities(setting: str, path: Path | None) -> ssl.SSLContext | None:
         raise SettingsError(f"bad setting {setting}: {path}: {error}") from error
 
 
-_BUILDERS: Mapping[str, Callable[[GatewaySettings], Authenticator]] = {
+_BUILDERS: Mapping[str, Callable[[LoginBackendSettings], Authenticator]] = {
     "hook": _build_hook,
     "ldap": _build_ldap,
     "oauth": _build_oauth,

@@ -7,13 +7,18 @@ import re
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import PurePosixPath
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, Field, model_validator
 
 from mailraft.cluster.control.topology.mapfile import SHARDS_MAX
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN
-from mailraft.cluster.process.settings import GatewaySettings, NodeSettings, RouterSettings
+from mailraft.cluster.process.settings import (
+    GatewaySettings,
+    NodeSettings,
+    RouterSettings,
+    WebSettings,
+)
 from mailraft.cluster.process.settings.fields import MISPLACED_KEY, Domain, Hours, SettingsTable
 from mailraft.cluster.setup import postfix_table
 from mailraft.objects.s3 import SCHEME, parse_url
@@ -31,6 +36,7 @@ _PROCESS_TABLES: dict[str, type[BaseModel]] = {
     "gateway": GatewaySettings,
     "node": NodeSettings,
     "router": RouterSettings,
+    "web": WebSettings,
 }
 
 
@@ -95,11 +101,14 @@ class HostDescription(SettingsTable):
     node: Settings
     gateway: Settings
     router: dict[str, Any] | None = None  # A host runs a router only if this table is present.
+    web: dict[str, Any] | Literal[False] | None = None  # With false, it runs no web process.
 
     @model_validator(mode="after")
     def _require_single_witness_node(self) -> Self:
         if self.witness and (self.nodes not in (None, 1) or self.gateways or self.gateway):
             raise ValueError("a witness host runs one node and no gateway")
+        if self.witness and isinstance(self.web, dict):
+            raise ValueError("a witness host runs no web process")
         return self
 
     def format_address(self, port: int) -> str:
@@ -137,6 +146,7 @@ class Description(SettingsTable):
     backup: BackupDescription | None = None
     node: Settings
     gateway: Settings
+    web: dict[str, Any] | None = None  # The hosts run web processes only if this table is present.
     postfix: dict[PostfixKey, str] = Field(default_factory=dict)
 
     @model_validator(mode="before")
@@ -215,6 +225,19 @@ class Description(SettingsTable):
     def is_tls_on_hosts(self) -> bool:
         """Whether the certificate for mail clients is on the hosts, instead of in the bundles."""
         return PurePosixPath(self.tls_certificate).is_absolute()
+
+    @property
+    def standard_listeners(self) -> dict[str, str]:
+        """The gateways' listeners for mail clients, unless a table `gateway` replaces them."""
+        return {
+            "imap_address": "[::]:143",
+            "imaps_address": "[::]:993",
+            "managesieve_address": "[::]:4190",
+            **({"pop3_address": "[::]:110", "pop3s_address": "[::]:995"} if self.pop3 else {}),
+        }
+
+    def has_web(self, host: HostDescription) -> bool:
+        return self.web is not None and host.web is not False and not host.witness
 
     def count_nodes(self, host: HostDescription) -> int:
         return 1 if host.witness else host.nodes or self._count_processes(host)

@@ -98,10 +98,7 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
     count = description.count_gateways(plan.host)
     defaults: dict[str, Any] = {
         "name": description.hostname,
-        "imap_address": "[::]:143",
-        "imaps_address": "[::]:993",
-        "managesieve_address": "[::]:4190",
-        **({"pop3_address": "[::]:110", "pop3s_address": "[::]:995"} if description.pop3 else {}),
+        **description.standard_listeners,
         "recipient_delimiter": description.recipient_delimiter,
         "smtp_relay": "127.0.0.1:25",
         "log_addresses": True,

@@ -1,4 +1,4 @@
-"""The settings of nodes, routers and gateways: a TOML file, overridden by MAILRAFT_* variables.
+"""The settings of all kinds of processes: a TOML file, overridden by MAILRAFT_* variables.
 
 An invalid setting stops the process before it changes anything, with a one-line error that names
 the setting.
@@ -6,6 +6,7 @@ the setting.
 
 from mailraft.cluster.process.settings.fields import MIB, Address, Domain, ListenerAddress
 from mailraft.cluster.process.settings.gateway import GatewaySettings
+from mailraft.cluster.process.settings.gateway.general import FrontendSettings
 from mailraft.cluster.process.settings.loading import (
     EffectiveSetting,
     Origin,
@@ -15,6 +16,7 @@ from mailraft.cluster.process.settings.loading import (
     list_environment_names,
     list_listeners,
     load,
+    read_file,
     validate,
 )
 from mailraft.cluster.process.settings.process import (
@@ -24,6 +26,7 @@ from mailraft.cluster.process.settings.process import (
     ProcessSettings,
 )
 from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettings, ServerSettings
+from mailraft.cluster.process.settings.web import WebSettings
 
 __all__ = [
     "ENV_PREFIX",
@@ -32,6 +35,7 @@ __all__ = [
     "Component",
     "Domain",
     "EffectiveSetting",
+    "FrontendSettings",
     "GatewaySettings",
     "ListenerAddress",
     "LogFormat",
@@ -40,11 +44,13 @@ __all__ = [
     "ProcessSettings",
     "RouterSettings",
     "ServerSettings",
+    "WebSettings",
     "dump",
     "infer_settings_class",
     "list_effective",
     "list_environment_names",
     "list_listeners",
     "load",
+    "read_file",
     "validate",
 ]

@@ -19,6 +19,7 @@ from mailraft.cluster.process.settings.fields import LISTENER, MISPLACED_KEY, Tc
 from mailraft.cluster.process.settings.gateway import GatewaySettings
 from mailraft.cluster.process.settings.process import ENV_PREFIX, ProcessSettings
 from mailraft.cluster.process.settings.servers import NodeSettings, RouterSettings, ServerSettings
+from mailraft.cluster.process.settings.web import WebSettings
 from mailraft.common import textfile
 
 S = TypeVar("S", bound=ProcessSettings)
@@ -45,7 +46,7 @@ def load(kind: type[S], path: Path | None) -> S:
     Relative paths in the file are resolved against the file's directory. Raises SettingsError.
     """
     try:
-        return kind(**_resolve_paths(kind, _read(path), (path or Path()).absolute().parent))
+        return kind(**_resolve_paths(kind, read_file(path), (path or Path()).absolute().parent))
     except ValidationError as error:
         raise SettingsError(_format_validation_error(error, path, kind)) from None
 
@@ -67,15 +68,18 @@ def validate(kind: type[M], values: Mapping[str, Any], path: Path, *, table: str
 
 def infer_settings_class(
     path: Path | None,
-) -> type[NodeSettings | RouterSettings | GatewaySettings]:
+) -> type[NodeSettings | RouterSettings | GatewaySettings | WebSettings]:
     """Infer from a configuration file and the environment which settings class they are for.
 
-    A node has `node` or `data_dir`, a gateway has a mail protocol listener, and anything else is a
-    router. Raises SettingsError if the file cannot be read.
+    A node has `node` or `data_dir`, a web process has `web_key_file` or `public_url`, a gateway has
+    a mail protocol listener, and anything else is a router. Raises SettingsError if the file cannot
+    be read.
     """
-    names = _read(path).keys() | list_environment_names()
+    names = read_file(path).keys() | list_environment_names()
     if {"node", "data_dir"} & names:
         return NodeSettings
+    if {"web_key_file", "public_url"} & (read_file(path).keys() or names):
+        return WebSettings
     listeners = {
         name for name, field in GatewaySettings.model_fields.items() if field.default == ""
     }
@@ -88,7 +92,7 @@ def list_effective(loaded: ProcessSettings, path: Path | None) -> list[Effective
 
     A setting in a table has a name such as `ldap.urls`.
     """
-    in_file, in_environment = _read(path), list_environment_names()
+    in_file, in_environment = read_file(path), list_environment_names()
     variables = {name.lower() for name in os.environ}
     effective = []
     for name, value in loaded.model_dump(mode="json").items():
@@ -155,7 +159,8 @@ def _resolve_paths(annotation: Any, value: Any, directory: Path) -> Any:
     return value
 
 
-def _read(path: Path | None) -> Mapping[str, object]:
+def read_file(path: Path | None) -> Mapping[str, object]:
+    """Return the values in a TOML file, or none if `path` is None. Raises SettingsError."""
     if path is None:
         return {}
     try:
@@ -168,8 +173,8 @@ def _read(path: Path | None) -> Mapping[str, object]:
         raise SettingsError(f"{path} {error}") from error
 
 
-def dump(path: Path, values: dict[str, str | int | float | bool | Path]) -> None:
-    """Write settings as a flat TOML file that `load` can read."""
+def dump(path: Path, values: Mapping[str, object]) -> None:
+    """Write settings as a TOML file that `load` can read."""
     path.write_text(toml_format.format_document(values), "utf-8")
 
 

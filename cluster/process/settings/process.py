@@ -20,7 +20,7 @@ from mailraft.cluster.process.settings.fields import (
 ENV_PREFIX = "MAILRAFT_"
 
 LogFormat = Literal["auto", "json", "console"]
-Component = Literal["node", "router", "client", "gateway", "cluster", "wire"]
+Component = Literal["node", "router", "client", "gateway", "web", "cluster", "wire"]
 
 _Certificate = Annotated[
     str,
@@ -32,7 +32,7 @@ _Certificate = Annotated[
 
 
 class ProcessSettings(BaseSettings):
-    """The settings that nodes, routers and gateways have in common."""
+    """The settings that all kinds of processes have in common."""
 
     model_config = SettingsConfigDict(
         env_prefix=ENV_PREFIX,
@@ -51,8 +51,8 @@ class ProcessSettings(BaseSettings):
     certificate: _Certificate = ""
     """Name of this process's certificate in `certs_folder`.
 
-    If empty, the name is node-NUMBER, router or gateway. A gateway falls back to client if the
-    directory has no certificate with the gateway role.
+    If empty, the name is node-NUMBER, router, gateway or web. A gateway falls back to client if
+    the directory has no certificate with the gateway role.
     """
     insecure: bool = False
     """Disable TLS and client authentication. Allowed only on loopback addresses."""
@@ -65,7 +65,7 @@ class ProcessSettings(BaseSettings):
     log_level: LogLevel = LogLevel.INFO
     """Minimum severity of the messages that are logged to standard error."""
     log_levels: dict[Component, LogLevel] = Field(default_factory=dict)
-    """Log level per component (node, router, client, gateway, cluster, wire), overriding
+    """Log level per component (node, router, client, gateway, web, cluster, wire), overriding
     `log_level`.
     """
     log_format: LogFormat = "auto"

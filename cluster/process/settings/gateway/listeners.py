@@ -18,6 +18,9 @@ def _validate_trusted_network(network: str) -> str:
     return network
 
 
+TrustedNetwork = Annotated[str, AfterValidator(_validate_trusted_network)]
+
+
 class ListenerSettings(ProcessSettings):
     """The settings that apply to several listeners."""
 
@@ -26,9 +29,7 @@ class ListenerSettings(ProcessSettings):
 
     Each process still needs its own `metrics_address` and its own Unix socket paths.
     """
-    proxy_protocol_networks: list[Annotated[str, AfterValidator(_validate_trusted_network)]] = (
-        Field(default_factory=list)
-    )
+    proxy_protocol_networks: list[TrustedNetwork] = Field(default_factory=list)
     """IP addresses or networks of the load balancers, such as `10.0.0.0/28`; disabled if empty.
 
     A connection from one of them must begin with a PROXY header of version 1 or 2. Other

@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Self, get_args
 from pydantic import Field, model_validator
 
 from mailraft.cluster.process.settings.fields import Domain, require_pattern
+from mailraft.cluster.process.settings.gateway.addresses import AddressSettings
 from mailraft.cluster.process.settings.gateway.hook import HookSettings
 from mailraft.cluster.process.settings.gateway.ldap import LdapSettings
 from mailraft.cluster.process.settings.gateway.oauth import OAuthSettings
@@ -23,8 +24,8 @@ _MasterUserSeparator = Annotated[
 ]
 
 
-class LoginSettings(PostfixSettings):
-    """The settings for logins."""
+class LoginBackendSettings(AddressSettings):
+    """The login back ends, which gateways and web processes share."""
 
     login_backends: list[BackendName] = Field(default=["store"], min_length=1)
     """Login back ends, in the order in which they are asked: store, hook, ldap or oauth.
@@ -36,10 +37,6 @@ class LoginSettings(PostfixSettings):
 
     The account of a user in such a domain is named after the full address.
     """
-    master_users: list[Annotated[str, Field(min_length=1)]] = Field(default_factory=list)
-    """Exact ids of the accounts that may log in as any other user with their own credentials."""
-    master_user_separator: _MasterUserSeparator = "*"
-    """Character that separates the user from the master user in the login name `user*master`."""
     hook: HookSettings | None = None
     """The HTTP hook, if `login_backends` lists it."""
     ldap: LdapSettings | None = None
@@ -61,3 +58,12 @@ class LoginSettings(PostfixSettings):
             if is_listed and not self.domains:
                 raise ValueError(f"domains: required if login_backends lists {name}")
         return self
+
+
+class LoginSettings(LoginBackendSettings, PostfixSettings):
+    """The settings for logins to a gateway."""
+
+    master_users: list[Annotated[str, Field(min_length=1)]] = Field(default_factory=list)
+    """Exact ids of the accounts that may log in as any other user with their own credentials."""
+    master_user_separator: _MasterUserSeparator = "*"
+    """Character that separates the user from the master user in the login name `user*master`."""

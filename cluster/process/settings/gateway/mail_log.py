@@ -9,7 +9,7 @@ class MailLogSettings(ProcessSettings):
     """The settings for the mail log."""
 
     log_addresses: bool = False
-    """Write account names, mail addresses and Message-IDs to the gateway's log.
+    """Write account names, mail addresses and Message-IDs to the log.
 
     If false, each is replaced by its hash under `log_key_file`. The IP addresses of clients are
     always logged.

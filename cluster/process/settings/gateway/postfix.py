@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
-from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.cluster import quantities
-from mailraft.cluster.process.settings.fields import Domain, ListenerAddress, require_pattern
-from mailraft.cluster.process.settings.process import ProcessSettings
+from mailraft.cluster.process.settings.fields import ListenerAddress, require_pattern
+from mailraft.cluster.process.settings.gateway.addresses import AddressSettings
 
 _GRACE_MAX_BYTES = 2**40  # No delivery is this large, and the value must fit into a request.
 _OverQuotaAction = Annotated[
@@ -18,10 +17,6 @@ _OverQuotaAction = Annotated[
         r"[ -~]+", "must be one line of printable ASCII, such as '552 5.2.2 Mailbox is full'"
     ),
 ]
-
-
-def _validate_delimiter(characters: str) -> str:
-    return RecipientDelimiter(characters).characters
 
 
 def parse_quota_grace(text: str) -> tuple[int, int]:
@@ -42,21 +37,9 @@ def _validate_quota_grace(value: object) -> str:
     return str(value)
 
 
-class PostfixSettings(ProcessSettings):
+class PostfixSettings(AddressSettings):
     """The settings for deliveries from Postfix and its lookups."""
 
-    domains: list[Domain] = Field(default_factory=list)
-    """Domains in which `user@domain` maps to the account `user`.
-
-    With example.org, mail for alice@example.org goes to the account alice, unless an account is
-    named after the full address. If empty, this applies to every domain.
-    """
-    recipient_delimiter: Annotated[str, AfterValidator(_validate_delimiter)] = "+"
-    """The characters that separate a user name from an address extension, as in `alice+lists`.
-
-    It must equal the Postfix parameter of the same name. With `+-`, either character separates.
-    If empty, addresses have no extensions.
-    """
     lmtp_address: ListenerAddress = ""
     """HOST:PORT or Unix socket path on which to accept LMTP deliveries; disabled if empty.
 

@@ -24,7 +24,7 @@ class TlsSettings(ProcessSettings):
     """The settings for the certificates that mail clients see."""
 
     tls_certificate: Path | None = None
-    """File with the certificate chain that is presented to mail clients.
+    """File with the certificate chain that is presented to mail clients or browsers.
 
     It is reloaded when the file changes.
     """

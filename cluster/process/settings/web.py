@@ -1,0 +1,110 @@
+"""The settings of a web process."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Annotated, Self
+from urllib.parse import urlsplit
+
+from pydantic import AfterValidator, Field, model_validator
+
+from mailraft.cluster.control.topology.addresses import is_loopback
+from mailraft.cluster.process.settings.fields import Domain, SettingsTable, TcpListenerAddress
+from mailraft.cluster.process.settings.gateway.general import FrontendSettings
+from mailraft.cluster.process.settings.gateway.listeners import TrustedNetwork
+from mailraft.cluster.process.settings.gateway.logins import LoginBackendSettings
+from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
+from mailraft.cluster.process.settings.gateway.tls import TlsSettings
+from mailraft.web.endpoints import EndpointTls, MailEndpoint, MailEndpoints, MailProtocol
+
+_ORIGIN = re.compile(r"(https?)://([a-z0-9.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?")
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+
+
+def _normalize_origin(url: str) -> str:
+    """Return a URL in the form in which browsers send it in the Origin header (RFC 6454)."""
+    if not url:
+        return url
+    match = _ORIGIN.fullmatch(url.lower())
+    if not match or not 0 < int(match[3] or 1) < 65_536:
+        raise ValueError("must be a URL without a path, such as https://mail.example.org")
+    scheme, host = match[1], match[2]
+    port = int(match[3] or _DEFAULT_PORTS[scheme])
+    if scheme == "http" and not is_loopback(f"{host}:{port}"):
+        raise ValueError("must use https, because browsers send passwords to it")
+    return f"{scheme}://{host}" + ("" if port == _DEFAULT_PORTS[scheme] else f":{port}")
+
+
+class MailEndpointSettings(SettingsTable):
+    """A server that mail clients are told to use."""
+
+    protocol: MailProtocol
+    """The protocol that the server speaks."""
+    host: Domain
+    """The public host name."""
+    port: int = Field(ge=1, le=65_535)
+    """The public port."""
+    tls: EndpointTls
+    """How a client starts TLS: tls (implicit), starttls or none."""
+
+
+class WebSettings(LoginBackendSettings, MailLogSettings, TlsSettings, FrontendSettings):
+    """The settings of a web process, which serves the web pages and the provisioning API."""
+
+    listen_address: TcpListenerAddress = "127.0.0.1:8400"
+    """HOST:PORT on which to serve HTTPS, or HTTP if `tls_certificate` is unset.
+
+    HTTP is allowed only on a loopback address.
+    """
+    public_url: Annotated[str, AfterValidator(_normalize_origin)] = ""
+    """URL at which browsers reach the pages, such as `https://mail.example.org`.
+
+    Required unless browsers connect directly to a loopback address.
+    """
+    web_key_file: Path
+    """File with the web key, which authenticates sessions, admins and tokens.
+
+    All web processes need the same key. `mailraft certs init` creates it as web.secret.
+    """
+    trusted_proxies: list[TrustedNetwork] = Field(default_factory=list)
+    """IP addresses or networks of the reverse proxies whose X-Forwarded-For header is believed."""
+    mail_endpoints: list[MailEndpointSettings] = Field(default_factory=list)
+    """The servers that mail clients are told to use, as `{ protocol = "imap", host =
+    "mail.example.org", port = 993, tls = "tls" }`.
+    """
+    share_across_domains: bool = False
+    """Whether mailboxes may be shared with other domains. Use the same value as the gateways."""
+
+    @model_validator(mode="after")
+    def _require_tls_beyond_loopback(self) -> Self:
+        is_local = is_loopback(self.listen_address)
+        for name in ("tls_certificate", "public_url"):
+            if not is_local and not getattr(self, name):
+                raise ValueError(f"{name}: required unless listen_address is a loopback address")
+        if self.trusted_proxies and not self.public_url:
+            raise ValueError("public_url: required if trusted_proxies is set")
+        if self.tls_certificate and self.public_url.startswith("http:"):
+            raise ValueError("public_url: must use https if tls_certificate is set")
+        # Otherwise all users would share the proxy's address, and one could lock out the others.
+        if self.url.startswith("https:") and not (self.tls_certificate or self.trusted_proxies):
+            raise ValueError(
+                'trusted_proxies: required if a reverse proxy provides TLS, as in ["127.0.0.1"]'
+            )
+        return self
+
+    @property
+    def url(self) -> str:
+        """The URL of the pages, without a trailing slash."""
+        scheme = "https" if self.tls_certificate else "http"
+        return self.public_url or f"{scheme}://{self.listen_address}"
+
+    @property
+    def public_port(self) -> int:
+        """The port to which browsers connect."""
+        parts = urlsplit(self.url)
+        return parts.port or _DEFAULT_PORTS[parts.scheme]
+
+    @property
+    def endpoints(self) -> MailEndpoints:
+        return MailEndpoints(tuple(MailEndpoint(**dict(each)) for each in self.mail_endpoints))
