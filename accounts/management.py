@@ -5,12 +5,14 @@ With `dry_run`, a function changes nothing, but raises the errors that the chang
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from mailraft.accounts.dry_run import check_new_account
 from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.search import search_accounts
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE, is_group_account
 from mailraft.client import AsyncClient, Consistency
 from mailraft.v1 import account_pb2
@@ -88,17 +90,25 @@ async def list_accounts(
     *,
     unused_since_ms: int | None = None,
     only_disabled: bool = False,
+    text: str = "",
+    domains: Collection[str] | None = None,
 ) -> list[account_pb2.Account]:
     """Return the accounts whose id matches a shell pattern, sorted by id.
 
     `unused_since_ms` selects those whose last login, or creation if they have none, is earlier.
     It leaves out team mailboxes, which never log in. The accounts of groups are never listed.
+    With `text` or `domains`, as in `search_accounts`, only the matching accounts are read.
     """
     if unused_since_ms is not None:  # Without recorded logins, every account would appear unused.
         feature_levels.require(feature_levels.SESSIONS, (await client.capabilities()).feature_level)
+    listing = (
+        _list_matches(client, text, domains)
+        if text or domains is not None
+        else client.list_accounts(page_size=limits.PAGE_SIZE_MAX)
+    )
     accounts = [
         each
-        async for each in client.list_accounts(page_size=limits.PAGE_SIZE_MAX)
+        async for each in listing
         if fnmatchcase(each.account_id, pattern)
         and not is_group_account(each.account_id)
         and (unused_since_ms is None or TEAM_ATTRIBUTE not in each.attributes)
@@ -109,6 +119,20 @@ async def list_accounts(
         )
     ]
     return sorted(accounts, key=lambda each: each.account_id)
+
+
+async def _list_matches(
+    client: AsyncClient, text: str, domains: Collection[str] | None
+) -> AsyncIterator[account_pb2.Account]:
+    after = ""
+    while True:
+        page = await search_accounts(
+            client, text, domains=domains, after=after, limit=limits.PAGE_SIZE_MAX
+        )
+        for account in page.items:
+            yield account
+        if not (after := page.next_after):
+            return
 
 
 async def update_limits(

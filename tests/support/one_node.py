@@ -83,6 +83,17 @@ class OneNode:
     def run_maintenance(self) -> int:
         return self.wait(self._run_maintenance())
 
+    def create_housekeeper(self) -> Housekeeper:
+        """Return the maintenance of a new leader, which follows the node's `policy`."""
+        node = self._node
+        return Housekeeper(
+            node.replicas,
+            now_s=node.now_s,
+            stamp_ms=node.wall_ms,
+            settle=node.settle,
+            policy=node.policy,
+        )
+
     def audit(self) -> None:
         """Audit all accounts that have ever existed on this node."""
         store = self._node._store
@@ -131,11 +142,7 @@ class OneNode:
 
     async def run_maintenance_pass(self) -> None:
         """Run one maintenance pass over the node's replicas."""
-        node = self._node
-        keeper = Housekeeper(
-            node.replicas, now_s=node.now_s, stamp_ms=node.wall_ms, settle=node.settle
-        )
-        await keeper.run_round()
+        await self.create_housekeeper().run_round()
 
     async def _run_maintenance(self) -> int:
         node = self._node

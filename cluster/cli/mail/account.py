@@ -110,6 +110,16 @@ async def list_(
     disabled: Annotated[
         bool, typer.Option("--disabled", help="List only disabled accounts.")
     ] = False,
+    search: Annotated[
+        str,
+        typer.Option(
+            metavar="TEXT", help="List only accounts that contain this text, in any case."
+        ),
+    ] = "",
+    domain: Annotated[
+        list[str] | None,
+        typer.Option("--domain", metavar="DOMAIN", help="List only this domain; can be repeated."),
+    ] = None,
 ) -> None:
     """List accounts with their quotas, usage and last logins.
 
@@ -120,7 +130,12 @@ async def list_(
     from mailraft.accounts.management import list_accounts
 
     accounts = await list_accounts(
-        session.client, pattern, unused_since_ms=unused_since, only_disabled=disabled
+        session.client,
+        pattern,
+        unused_since_ms=unused_since,
+        only_disabled=disabled,
+        text=search,
+        domains=domain or None,
     )
     emit(session.output, [*map(_to_json, accounts)], HEADERS, [*map(_format_row, accounts)])
 

@@ -10,15 +10,19 @@ import typer
 
 from mailraft.client import MailboxRole, paths
 from mailraft.cluster.cli.connect import resolve_connection
+from mailraft.cluster.cli.describe import format_duration
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.quantities import parse_duration_argument
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.v1 import common_pb2, mailbox_pb2
 from mailraft.wire import errors
 
 app = typer.Typer(
-    help="Mailboxes: list, create, rename, delete.", no_args_is_help=True, rich_markup_mode=None
+    help="Mailboxes: list, create, rename, delete, expiry.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 COMPLETE_S = 2.0
 
@@ -194,6 +198,72 @@ async def delete(
     session.print_result(
         f"deleted {account} {path} messages={count}",
         [_to_json(each, paths_by_id[each.id]) for each in subtree],
+        dry=dry_run,
+    )
+
+
+@app.command()
+@client_command
+async def expiry(session: CommandSession, account: AccountArgument) -> None:
+    """Show how long each mailbox keeps its messages.
+
+    Example: mailraft mailbox expiry alice
+    """
+    from mailraft.accounts.expiry import list_expiry
+
+    ages = await list_expiry(session.client, account)
+    rows = [
+        (
+            each.path,
+            format_duration(each.effective_ms) if each.effective_ms else "never",
+            "default" if each.own_ms is None else "mailbox",
+        )
+        for each in ages
+    ]
+    results = [
+        {
+            "mailbox": each.path,
+            "expunge_after_ms": each.effective_ms,
+            "default": each.own_ms is None,
+        }
+        for each in ages
+    ]
+    emit(session.output, results, ("MAILBOX", "EXPUNGE-AFTER", "SOURCE"), rows)
+
+
+@app.command("set-expiry")
+@client_command
+async def set_expiry_(
+    session: CommandSession,
+    account: AccountArgument,
+    mailbox: MailboxArgument,
+    age: Annotated[
+        str, typer.Argument(metavar="AGE", help="A time such as 30d, never or default.")
+    ],
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Set how long a mailbox keeps its messages.
+
+    The age counts from when a message entered the mailbox. The default is the cluster setting
+    trash_expunge_after or junk_expunge_after for those two mailboxes, and never for all others.
+
+    Example: mailraft mailbox set-expiry alice Trash 30d
+    """
+    from mailraft.accounts.expiry import set_expiry
+
+    words = {"never": 0, "default": None}
+    after_ms = words[age] if age in words else parse_duration_argument(age)
+    mailboxes = await session.client.list_mailboxes(account)
+    target = paths.find(mailboxes, mailbox)
+    path = paths.build_paths(mailboxes)[target.id]
+    if after_ms and target.total_messages:
+        question = f"Expunge all mail, now and later, that has been in {path} for {age}?"
+        session.confirm(question, yes=yes or dry_run)
+    await set_expiry(session.client, account, target.id, after_ms, dry_run=dry_run)
+    session.print_result(
+        f"updated {account} {path} expunge_after={age}",
+        {"mailbox": path, "expunge_after_ms": after_ms},
         dry=dry_run,
     )
 

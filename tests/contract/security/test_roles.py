@@ -22,7 +22,9 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from mailraft.client import AsyncClient
+from mailraft.accounts.queue import admin as queue_admin
+from mailraft.accounts.queue.entries import EntryRef, build_entry
+from mailraft.client import AsyncClient, DeleteDocument, PutDocument, UpdateDocument
 from mailraft.cluster.ops.certs import authority
 from mailraft.v1 import account_pb2, batch_pb2, login_pb2
 from mailraft.wire import errors
@@ -366,3 +368,76 @@ async def test_a_gateway_creates_only_default_accounts(ports: ServingPorts) -> N
                 within_s=DENIAL_TIMEOUT_S,
             )
         assert "default settings" in status
+
+
+async def test_web_role_has_no_call_for_bodies_or_cluster_changes() -> None:
+    """Outside the services that manage accounts, the role web has only the calls listed here."""
+    services = ("Account", "Cluster", "Document", "Login", "Mailbox", "Rights")
+    managing = ("/grpc.", *(f"/mailraft.v1.{each}Service/" for each in services))
+    allowed = [path for path, roles in TABLE.items() if Role.WEB in roles]
+    assert {path.rpartition("/")[2] for path in allowed if not path.startswith(managing)} == {
+        *("CopyMessages", "ListExpungedMessages", "UndeleteMessages"),
+        *("GetClusterStatus", "GetSettings", "ListJobs"),
+        *("Execute", "Tunnel"),
+    }
+    assert "/mailraft.v1.LoginService/ExportPasswords" not in allowed
+
+
+def open_client(ports: ServingPorts, port: str, role: Role) -> AsyncClient:
+    """Return a client that sends all of its calls to the node or to the router."""
+    address = ports.addresses[port]
+    return AsyncClient(address, certs=ports.certs, name=NAMES[role], direct=port == "node")
+
+
+@pytest.mark.parametrize("port", ["node", "router"])
+async def test_web_role_manages_mail_without_reading_it(ports: ServingPorts, port: str) -> None:
+    """Neither the queue nor deleted mail reveals a body, and a gateway cannot write sessions."""
+    account = f"private-{port}"
+    ref = EntryRef(account, "", "smtp", "1")
+    chunk, session = ref.get_chunk_name(0), PutDocument("web/sessions/1", b"")
+    async with (
+        open_client(ports, port, Role.WEB) as web,
+        open_client(ports, port, Role.GATEWAY) as gateway,
+    ):
+        await web.create_account(account)
+        await web.write_documents(account, [session])
+        queued = [build_entry(ref, {}, 6, delay_s=600), PutDocument(chunk, b"geheim")]
+        await gateway.write_documents(account, queued)
+        [stored] = await gateway.append(account, [b"Subject: Hello\r\n\r\ngeheim"], "INBOX")
+        denials = await asyncio.gather(
+            web.get_message(account, stored.message_id),
+            web.get_documents(account, [ref.name, chunk]),
+            anext(web.list_documents(account, "", with_content=True)),
+            anext(web.list_documents(account, ref.name, with_content=True)),
+            web.write_documents(account, [UpdateDocument(chunk, due_time_ms=1)]),
+            web.write_documents(account, queued[:1]),
+            web.write_documents(account, [PutDocument("sieve/active", b"")]),
+            web.delete_mailbox(account, "INBOX", force=True),
+            gateway.write_documents(account, [DeleteDocument(session.name)]),
+            gateway.append(account, [b"\r\n"], "INBOX", documents=[session]),
+            return_exceptions=True,
+        )
+        assert {type(each) for each in denials} == {errors.MethodNotAllowedError}
+        await gateway.expunge_messages(account, [stored.message_id])
+        seen = str([each async for each in web.list_expunged_messages(account)])
+        seen += str(await web.undelete_messages(account, [stored.message_id]))
+        assert "Hello" in seen
+        assert "geheim" not in seen
+        for change in (queue_admin.flush_entry, queue_admin.delete_entry):
+            [entry] = [each async for each in queue_admin.list_entries(web, ["smtp"], account)]
+            assert await change(web, entry)
+
+
+@pytest.mark.parametrize("port", ["node", "router"])
+async def test_web_changes_are_audited_with_the_person(ports: ServingPorts, port: str) -> None:
+    """Concurrent changes keep their own actors, also after a router has forwarded them."""
+    expected = [(f"{port}-{number}", f"admin\n{number}") for number in range(12)]
+    async with open_client(ports, port, Role.WEB) as web:
+        await asyncio.gather(
+            *(web.for_actor(actor).create_account(name) for name, actor in expected)
+        )
+        await web.write_documents(f"{port}-0", [PutDocument("web/sessions/1", b"")])
+    for server in (port, "node"):
+        lines = ports.read_audit_log(server)[-len(expected) :]
+        assert {(each["account"], each["actor"]) for each in lines} == set(expected)
+        assert {each["caller"] for each in lines} == {"web/pages"}

@@ -34,6 +34,7 @@ ARGUMENTS = {
     "domain rename": "old.test new.test",
     "mailbox create": "alice New/Child",
     "mailbox rename": "alice Work New/Work",
+    "mailbox set-expiry": "alice Work 30d",
     "mailbox delete": "alice Work",
     "mail deliver": "message.eml --to alice --to carol --create",
     "mail undelete": "alice --since 1d",

@@ -423,3 +423,28 @@ def test_domain_rename_changes_nothing_if_an_address_is_taken(domain: Store) -> 
     domain.run("domain", "rename", "none.test", "new.test", "--yes", status=ExitCode.NOT_FOUND)
     domain.run("domain", "rename", "old.test", "a b", "--yes", status=ExitCode.USAGE)
     assert (domain.count_messages(), domain.list_aliases()) == before
+
+
+def test_account_list_searches(store: Store) -> None:
+    """The text, the domain and the pattern all narrow the list."""
+    for name in ("Anna@a.test", "hanna@a.test", "anna@b.test", "ben@a.test"):
+        store.add(name)
+    listing = store.run("account", "list", "--search", "ANN", "--domain", "A.test").stdout
+    assert [line.split()[0] for line in listing.splitlines()[1:]] == ["Anna@a.test", "hanna@a.test"]
+    assert len(store.run_json("account", "list", "h*", "--search", "ann")) == 1
+
+
+def test_mailbox_expiry_is_set_and_shown(store: Store) -> None:
+    """An age for existing mail needs a confirmation, and a dry run changes nothing."""
+    store.add("anna", News=["old"])
+    command = ("mailbox", "set-expiry", "anna", "News")
+    store.run(*command, "30d", status=ExitCode.USAGE)
+    store.run(*command, "soon", status=ExitCode.USAGE)
+    for arguments, shown in (
+        ("30d --dry-run", "never default"),
+        ("30d --yes", "30d mailbox"),
+        ("never", "never mailbox"),
+        ("default", "never default"),
+    ):
+        store.run(*command, *arguments.split())
+        assert store.run("mailbox", "expiry", "anna").stdout.split()[-2:] == shown.split()

@@ -12,6 +12,7 @@ from unittest import mock
 import grpc
 import pytest
 
+from mailraft.accounts import search
 from mailraft.accounts.queue import admin, entries
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.client import Ack, Client, errors
@@ -335,3 +336,18 @@ async def test_name_pointers_survive_a_split(nodes, mail, monkeypatch, step):
     for shard, foreign in ((1, (MIDDLE, SLOTS)), (2, (0, MIDDLE))):
         _, replica = await ManualSplit(nodes).find_leader(shard)
         assert not list(replica.view.scan(*map(keys.name_pointers, foreign)))
+
+
+async def test_name_search_follows_a_split(nodes, mail):
+    """Each name is found once, with a stale map and while both sides still have foreign rows."""
+    for alias in (LOW[1], HIGH[1]):
+        await mail.set_alias(alias, [KEPT])
+    kinds, expected = (search.USER, search.ALIAS), sorted(LOW[:2] + HIGH[:2])
+    assert (await search.search_names(mail, kinds)).items == expected
+    split = ManualSplit(nodes)
+    await split.begin()
+    await split.commit()
+    split.publish()
+    assert await search.search_names(mail, kinds) == search.SearchPage(expected, "", 4)
+    await split.finish()
+    assert await search.search_names(mail, kinds) == search.SearchPage(expected, "", 4)
