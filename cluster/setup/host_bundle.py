@@ -27,7 +27,7 @@ from mailraft.cluster.setup.process_settings import (
 from mailraft.cluster.setup.program import Program
 
 # These extras consist of small wheels, so enabling their features needs no new build.
-STANDARD_EXTRAS = frozenset({"node", "gateway", "hook", "oauth", "rspamd", "s3"})
+STANDARD_EXTRAS = frozenset({"node", "gateway", "hook", "oauth", "rspamd", "s3", "web"})
 _EXTRA_BY_SETTING = {"ldap": "ldap", "trace_address": "tracing"}
 # The names of the libraries that bonsai needs differ between releases, and this depends on both.
 _PACKAGES_BY_EXTRA = {"ldap": ("ldap-utils",)}

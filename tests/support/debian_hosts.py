@@ -20,6 +20,7 @@ from pathlib import Path
 import psutil
 
 import lock_entries
+from mailraft.cluster.setup.host_bundle import STANDARD_EXTRAS
 
 BASE_PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,curl,ca-certificates,iproute2"
 CACHED_PACKAGES = (
@@ -67,7 +68,7 @@ def build_root(root: Path) -> None:
             (root / "etc" / name).write_text("")
         complete.write_text(f"[global]\nno-index = true\nfind-links = {WHEELS}\n")
     lock, pyproject = lock_entries.LOCK.read_text(), lock_entries.PYPROJECT.read_text()
-    names = lock_entries.find_required(lock, pyproject, ["node", "gateway", "hook", "oauth", "web"])
+    names = lock_entries.find_required(lock, pyproject, sorted(STANDARD_EXTRAS))
     entries = lock_entries.select_entries(lock, [*names, "setuptools", "wheel"])
     wheels = root / WHEELS.lstrip("/")
     downloaded, wanted = wheels / "downloaded.txt", wheels / "wanted.txt"
