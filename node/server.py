@@ -37,6 +37,7 @@ from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.admin.control import ControlService
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
+from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.packs import PackService
 from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.admin.store_tokens import StoreTokens
@@ -574,6 +575,7 @@ class NodeServer:
             self.digest_exchange,
             self._positions,
         )
+        last_backup = LastBackupTime(options.data_dir)
         control = ControlService(
             view,
             runtime,
@@ -586,6 +588,7 @@ class NodeServer:
             splitter=self.splitter,
             version=self._version,
             auto_rebalance=self._options.auto_rebalance,
+            last_backup=last_backup,
         )
         audit = AuditService(
             self._store, self._scrub, self._repairs, self._lag.recent_lag_ms, self.pack_scrub
@@ -620,6 +623,7 @@ class NodeServer:
                 self.cold_access,
                 hold_log=self.cold.reclaimer.hold_log,
                 tokens=StoreTokens(options.data_dir),
+                last_backup=last_backup,
             ),
             server,
         )

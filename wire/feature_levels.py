@@ -252,6 +252,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.BackupService.RenewStoreToken": (
             "without it, a backup cannot detect a copy of the cluster"
         ),
+        "mailraft.internal.v1.BackupService.RecordBackup": "the time is only displayed",
+        "mailraft.internal.v1.ReportResponse.last_backup_time_ms": "it is only displayed",
         "mailraft.internal.v1.ShardLog.configuration_version": "it is stored only in backups",
         "mailraft.internal.v1.ShardLog.time_ms": "it is stored only in backups",
         "mailraft.internal.v1.ReportResponse.auto_rebalance": (

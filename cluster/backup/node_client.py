@@ -271,6 +271,17 @@ class BackupNodeClient:
         await asyncio.gather(*(send(each.id) for each in self.map.nodes))
         return responses
 
+    async def record_backup(self) -> None:
+        """Tell the nodes that a backup is complete. One that is down or too old is left out."""
+
+        async def send(node: int) -> None:
+            with suppress(grpc.aio.AioRpcError):
+                await self._get_stub(node).RecordBackup(
+                    pb.RecordBackupRequest(), timeout=TOKEN_S_MAX
+                )
+
+        await asyncio.gather(*(send(each.id) for each in self.map.nodes))
+
     def _get_shard(self, group: int) -> cluster_pb2.Shard:
         return next(each for each in self.map.shards if each.id == group)
 

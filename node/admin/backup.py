@@ -18,6 +18,7 @@ import grpc
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, command_pb2, record_pb2
 from mailraft.node.admin.backup_source import BackupSource
+from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.readiness import RunInThread
@@ -69,6 +70,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         run_in_thread: RunInThread = asyncio.to_thread,
         hold_log: Callable[[GroupId, int], None] = lambda _group, _index: None,
         tokens: StoreTokens | None = None,
+        last_backup: LastBackupTime | None = None,
     ) -> None:
         """Create the service.
 
@@ -78,7 +80,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self._node, self._lag_ms, self._hold_log = node, lag_ms, hold_log
         self._cold, self._run_in_thread = cold or ColdAccess(ColdOptions()), run_in_thread
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
-        self._tokens, self._busy = tokens, False
+        self._tokens, self._last_backup, self._busy = tokens, last_backup, False
 
     async def ReadShard(  # noqa: N802  # the name of the RPC
         self, request: pb.ReadShardRequest, context: Context
@@ -157,6 +159,16 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             await errors.abort(context, error)
         except OSError as error:
             await errors.abort(context, errors.UnavailableError(f"cannot store the token: {error}"))
+
+    async def RecordBackup(  # noqa: N802  # the name of the RPC
+        self, request: pb.RecordBackupRequest, context: Context
+    ) -> pb.RecordBackupResponse:
+        try:
+            if self._last_backup is not None:
+                await asyncio.to_thread(self._last_backup.record, time.time_ns() // 1_000_000)
+        except OSError as error:
+            await errors.abort(context, errors.UnavailableError(f"cannot store the time: {error}"))
+        return pb.RecordBackupResponse()
 
     async def CreateRestored(  # noqa: N802  # the name of the RPC
         self, request: pb.CreateRestoredRequest, context: Context

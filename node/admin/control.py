@@ -13,6 +13,7 @@ import grpc
 
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
 from mailraft.node.admin.cold_storage import ColdState
+from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.sizes import ShardSizes
 from mailraft.node.admin.write_rates import WriteRates
 from mailraft.node.common.interfaces import META_GROUP, ClusterView, GroupId
@@ -51,12 +52,13 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         splitter: Splitter,
         version: str,
         auto_rebalance: bool,
+        last_backup: LastBackupTime,
     ) -> None:
         self._view, self._runtime = view, runtime
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._lag, self._clocks, self._space, self._digests = lag, clocks, space, digests
         self._repairs, self._version, self._auto_rebalance = repairs, version, auto_rebalance
-        self._cold, self._splitter = cold, splitter
+        self._cold, self._splitter, self._last_backup = cold, splitter, last_backup
         self._used_bytes, self._used_s = 0, float("-inf")
         self._sizes = ShardSizes(self._store.view)
         self._rates = WriteRates(now_s())
@@ -89,6 +91,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             damage=self._repairs.damage,
             kept_copies=self._repairs.copies.kept_names,
             auto_rebalance=self._auto_rebalance,
+            last_backup_time_ms=self._last_backup.time_ms,
             cold_problem=self._cold.monitor.problem,
             cold_stalled_shards=sorted(stalled),
             cold_shared_shards=self._cold.list_shared(),

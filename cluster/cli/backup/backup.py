@@ -354,7 +354,7 @@ async def _take_backup(
     existing = await call_store(store, list_backups, store, nodes.map.cluster_id)
     settings = await session.operator.settings()
     with show_progress("backing up", existing[-1].size_bytes if existing else 0) as bar:
-        return await create_backup(
+        manifest = await create_backup(
             nodes,
             store,
             settings=settings,
@@ -364,6 +364,8 @@ async def _take_backup(
             bytes_per_s=rate << 20,
             on_progress=bar.advance,
         )
+    await nodes.record_backup()
+    return manifest
 
 
 def _print_stream_plan(

@@ -76,10 +76,15 @@ class GetClusterStatusResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     ALARMS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    LAST_BACKUP_TIME_MS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     epoch: _builtins.int
     feature_level: _builtins.int
     """The enabled feature level. 0 if the responding release has no feature levels."""
+    last_backup_time_ms: _builtins.int
+    """When the last backup was completed, in Unix milliseconds. 0 if no node knows of one. Absent if
+    the responding release does not record backups.
+    """
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.NodeStatus]:
         """All nodes sorted by ID, including those that have left the cluster."""
@@ -103,12 +108,15 @@ class GetClusterStatusResponse(_message.Message):
         shards: _abc.Iterable[_cluster_pb2.ShardStatus] | None = ...,
         alarms: _abc.Iterable[Global___Alarm] | None = ...,
         feature_level: _builtins.int = ...,
+        last_backup_time_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time_ms", b"_last_backup_time_ms", "last_backup_time_ms", b"last_backup_time_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarms", b"alarms", "cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "nodes", b"nodes", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time_ms", b"_last_backup_time_ms", "alarms", b"alarms", "cluster_id", b"cluster_id", "epoch", b"epoch", "feature_level", b"feature_level", "last_backup_time_ms", b"last_backup_time_ms", "nodes", b"nodes", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__last_backup_time_ms: _TypeAlias = _typing.Literal["last_backup_time_ms"]  # noqa: Y015
+    _WhichOneofArgType__last_backup_time_ms: _TypeAlias = _typing.Literal["_last_backup_time_ms", b"_last_backup_time_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_backup_time_ms) -> _WhichOneofReturnType__last_backup_time_ms | None: ...
 
 Global___GetClusterStatusResponse: _TypeAlias = GetClusterStatusResponse  # noqa: Y015
 

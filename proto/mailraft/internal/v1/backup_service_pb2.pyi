@@ -342,6 +342,36 @@ class RenewStoreTokenResponse(_message.Message):
 Global___RenewStoreTokenResponse: _TypeAlias = RenewStoreTokenResponse  # noqa: Y015
 
 @_typing.final
+class RecordBackupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordBackupRequest: _TypeAlias = RecordBackupRequest  # noqa: Y015
+
+@_typing.final
+class RecordBackupResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordBackupResponse: _TypeAlias = RecordBackupResponse  # noqa: Y015
+
+@_typing.final
 class CreateRestoredRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

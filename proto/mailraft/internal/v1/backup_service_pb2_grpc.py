@@ -56,6 +56,11 @@ class BackupServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenResponse.FromString,
                 _registered_method=True)
+        self.RecordBackup = channel.unary_unary(
+                '/mailraft.internal.v1.BackupService/RecordBackup',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupResponse.FromString,
+                _registered_method=True)
         self.CreateRestored = channel.unary_unary(
                 '/mailraft.internal.v1.BackupService/CreateRestored',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.CreateRestoredRequest.SerializeToString,
@@ -106,6 +111,14 @@ class BackupServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordBackup(self, request, context):
+        """Tells the node that a backup has just been completed, so that the cluster status can show its
+        time. Nodes before 0.6.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateRestored(self, request, context):
         """Creates an account that is being restored from another cluster. Its state is ordered after its
         last state in that cluster. Must be sent to the shard's leader.
@@ -136,6 +149,11 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.RenewStoreToken,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenResponse.SerializeToString,
+            ),
+            'RecordBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordBackup,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupResponse.SerializeToString,
             ),
             'CreateRestored': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateRestored,
@@ -253,6 +271,33 @@ class BackupService:
             '/mailraft.internal.v1.BackupService/RenewStoreToken',
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.BackupService/RecordBackup',
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -57,6 +57,10 @@ class BackupServiceStub:
     data directory. A copy of the cluster does not know the tokens that were issued after it was
     made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
     """
+    RecordBackup: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RecordBackupRequest, _backup_service_pb2.RecordBackupResponse]
+    """Tells the node that a backup has just been completed, so that the cluster status can show its
+    time. Nodes before 0.6.0 return UNIMPLEMENTED.
+    """
     CreateRestored: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]
     """Creates an account that is being restored from another cluster. Its state is ordered after its
     last state in that cluster. Must be sent to the shard's leader.
@@ -90,6 +94,10 @@ class BackupServiceAsyncStub(BackupServiceStub):
     """Reports whether the node knows the token of a backup store, and records the next one in its
     data directory. A copy of the cluster does not know the tokens that were issued after it was
     made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+    """
+    RecordBackup: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RecordBackupRequest, _backup_service_pb2.RecordBackupResponse]  # type: ignore[assignment]
+    """Tells the node that a backup has just been completed, so that the cluster status can show its
+    time. Nodes before 0.6.0 return UNIMPLEMENTED.
     """
     CreateRestored: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]  # type: ignore[assignment]
     """Creates an account that is being restored from another cluster. Its state is ordered after its
@@ -145,6 +153,16 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         """Reports whether the node knows the token of a backup store, and records the next one in its
         data directory. A copy of the cluster does not know the tokens that were issued after it was
         made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+        """
+
+    @_abc_1.abstractmethod
+    def RecordBackup(
+        self,
+        request: _backup_service_pb2.RecordBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_service_pb2.RecordBackupResponse, _abc.Awaitable[_backup_service_pb2.RecordBackupResponse]]:
+        """Tells the node that a backup has just been completed, so that the cluster status can show its
+        time. Nodes before 0.6.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

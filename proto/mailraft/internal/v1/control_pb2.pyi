@@ -66,6 +66,7 @@ class ReportResponse(_message.Message):
     COLD_STALLED_SHARDS_FIELD_NUMBER: _builtins.int
     COLD_STALL_CAUSE_FIELD_NUMBER: _builtins.int
     COLD_SHARED_SHARDS_FIELD_NUMBER: _builtins.int
+    LAST_BACKUP_TIME_MS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -99,6 +100,8 @@ class ReportResponse(_message.Message):
     cold_problem: _builtins.str
     """Why the node cannot read from cold storage. Empty if it can, or has no need to."""
     cold_stall_cause: _builtins.str
+    last_backup_time_ms: _builtins.int
+    """When the node last received RecordBackup. 0 if it never has."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]: ...
     @_builtins.property
@@ -139,10 +142,11 @@ class ReportResponse(_message.Message):
         cold_stalled_shards: _abc.Iterable[_builtins.int] | None = ...,
         cold_stall_cause: _builtins.str = ...,
         cold_shared_shards: _abc.Iterable[_builtins.int] | None = ...,
+        last_backup_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
