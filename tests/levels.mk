@@ -32,6 +32,8 @@ SLICES := \
 SLICE_NUMBER ?= $(shell echo $$((0x$$(git rev-parse HEAD 2>/dev/null | cut -c1-6)0 / 16 % $(words $(SLICES)) + 1)))
 comma := ,
 
+NIGHTLY_VARIABLES = SEED0=$${SEED0:-$$(date +%y%j)000},MINUTES=$${MINUTES:-20}
+
 # Run every suite even if one fails, and then print the duration and the result of each.
 run_suites = failed=; report=; for suite in $(1); do \
 		echo "==> make $$suite"; started=$$(date +%s); result=passed; \
@@ -45,7 +47,7 @@ test-commit: $(VENV) ## run the tests for each commit, as CI does (needs root)
 
 .PHONY: test-nightly
 test-nightly: $(VENV) ## run the nightly tests: faults, upgrades, and simulations with new seeds (hours)
-	@$(call run_suites,$(NIGHTLY_SUITES),SEED0=$${SEED0:-$$(date +%y%j)000} MINUTES=$${MINUTES:-20})
+	@$(call run_suites,$(NIGHTLY_SUITES),$(subst $(comma), ,$(NIGHTLY_VARIABLES)))
 
 .PHONY: test-slice
 test-slice: $(VENV) ## run the short part of the nightly tests that the commit chooses (SLICE_NUMBER)
@@ -54,8 +56,9 @@ test-slice: $(VENV) ## run the short part of the nightly tests that the commit c
 	@$(MAKE) $(subst $(comma), ,$(word $(SLICE_NUMBER),$(SLICES)))
 
 .PHONY: test-release
-test-release: $(VENV) ## run all three levels before a release (IMAPTEST, JAMES, PIGEONHOLE, CHECKOUTS)
-	@$(call run_suites,test-commit test-nightly $(RELEASE_SUITES))
+test-release: $(VENV) ## run all three levels before a release, resumably (IMAPTEST, JAMES, PIGEONHOLE, CHECKOUTS)
+	@sh tools/run_release_suites.sh $(COMMIT_SUITES) \
+		$(foreach suite,$(NIGHTLY_SUITES),$(suite),$(NIGHTLY_VARIABLES)) $(RELEASE_SUITES)
 
 .PHONY: test-all
 test-all: $(VENV) ## run the tests for each commit and the nightly tests
