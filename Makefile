@@ -92,6 +92,10 @@ BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(MEGABYTES),--megabytes $(MEGABYTES
 bench: $(VENV) ## list the benchmarks, or run one (NAME=benchmark; QUICK=1 for a short trial)
 	@$(BIN)/python -m bench $(NAME) $(BENCH_OPTIONS)
 
+.PHONY: figures
+figures: $(VENV) ## measure and write all published figures, resumably (two hours; CORPUS, ONLY, QUICK=1)
+	@exec $(BIN)/python -m bench.publish $(BENCH_OPTIONS)
+
 # `make NAME` is short for `make bench NAME=NAME`.
 BENCHMARKS := bulk cold compare failover growth imap imap-first-syncs imap-growth imap-idle \
 	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
@@ -111,7 +115,7 @@ bench-check: $(VENV)
 .PHONY: compare-deps
 compare-deps: $(VENV)
 	@apt-get update --quiet && apt-get install --yes --quiet --no-install-recommends \
-		etcd-server postgresql-15 dovecot-imapd dovecot-lmtpd dovecot-pop3d isync
+		etcd-server postgresql-15 dovecot-imapd dovecot-lmtpd dovecot-pop3d dovecot-sieve isync
 	@echo "NATS is installed in .venv. Stop the services that Debian started: systemctl stop etcd ..."
 
 .PHONY: lint
@@ -125,6 +129,7 @@ lint: $(VENV) mypytree ## check style, types, imports, API compatibility and gen
 	@echo "== feature levels";       $(BIN)/python tools/feature_gates.py
 	@echo "== generated stubs";      $(BIN)/python tools/protos.py check
 	@echo "== generated docs";       $(BIN)/python tools/gen_docs.py --check
+	@echo "== published figures";    $(BIN)/python -m bench.publish --check
 	@echo "== private words";        $(BIN)/python tools/private_words.py
 	@echo "== tidy";                 $(PYTEST) --quiet tests/unit/project/test_tidy.py
 
@@ -147,6 +152,7 @@ sync-client: $(VENV)
 .PHONY: docs
 docs: $(VENV)
 	@$(BIN)/python tools/gen_docs.py
+	@$(BIN)/python -m bench.publish --render
 
 # Link the packages into the layout that they have when installed, for mypy and import-linter.
 .PHONY: mypytree

@@ -1,1 +1,1 @@
-"""Benchmarks. `python -m bench` lists them, and a full run updates docs/figures.md."""
+"""Benchmarks. `python -m bench` lists them, and bench/README.md describes their methods."""

@@ -1,7 +1,4 @@
-"""Updates docs/figures.md, in which each benchmark owns one section.
-
-A section lies between `<!-- NAME -->` and `<!-- end -->`. Text outside the markers is preserved.
-"""
+"""Formats and records the result of a benchmark, as one Markdown file in bench/results."""
 
 from __future__ import annotations
 
@@ -14,19 +11,22 @@ from collections.abc import Iterable, Sequence
 from importlib.metadata import version
 from pathlib import Path
 
+from bench.publish.catalog import PUBLISHED
+
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs" / "figures.md"
+RESULTS = ROOT / "bench" / "results"
+# `make figures` collects the results in the directory that this environment variable names.
+DIRECTORY_VARIABLE = "BENCH_RESULTS_DIR"
 GIT_DEADLINE_S = 10.0
 
 
-def write(name: str, lines: Iterable[str], page: Path = PAGE) -> None:
-    """Replace the named section of the page, or raise ValueError if it does not exist."""
-    before, mark, rest = page.read_text("utf-8").partition(f"<!-- {name} -->\n")
-    _, end, after = rest.partition("<!-- end -->\n")
-    if not end:
-        raise ValueError(f"{page} has no section {name}")
-    page.write_text("".join([before, mark, "\n".join(lines), "\n", end, after]), "utf-8")
-    print(f"written to {page.name}, section {name}")
+def write(name: str, lines: Iterable[str]) -> None:
+    """Record a result. Only `make figures` replaces published ones, so that they stay one set."""
+    default = ROOT / "build" / "results" if name in PUBLISHED else RESULTS
+    path = Path(os.environ.get(DIRECTORY_VARIABLE) or default, f"{name}.md")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("\n".join(lines) + "\n", "utf-8")
+    print(f"written to {path}")
 
 
 def save_report(name: str, text: str) -> None:
@@ -36,12 +36,15 @@ def save_report(name: str, text: str) -> None:
 
 
 def format_provenance(command: str) -> str:
-    """Return a section's provenance line: command, date, version, machine and Python version."""
+    """Return a result's provenance line: command, date, version, machine and Python version."""
     return (
         f"`{command}`, {dt.datetime.now(dt.UTC).date()}, mailraft {version('mailraft')} "
-        f"({describe_commit()}), {os.cpu_count()} cores ({_processor()}), "
-        f"Python {platform.python_version()}."
+        f"({describe_commit()}), {describe_machine()}."
     )
+
+
+def describe_machine() -> str:
+    return f"{os.cpu_count()} cores ({_processor()}), Python {platform.python_version()}"
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
@@ -54,16 +57,17 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
 
 
 def describe_commit() -> str:
-    """Return the abbreviated hash of the current commit, marked if the tree is dirty.
-
-    The page is ignored, because an earlier benchmark of the same commit may have rewritten it.
-    """
-    commit = _run_git("describe", "--always", "--exclude=*") or "no commit"
-    changes = _run_git("diff", "--name-only", "HEAD", "--", f":!{PAGE.relative_to(ROOT)}")
-    return f"{commit}-dirty" if changes else commit
+    """Return the abbreviated hash of the current commit, marked if the tree is dirty."""
+    commit = run_git("describe", "--always", "--exclude=*") or "no commit"
+    return f"{commit}-dirty" if list_changes() else commit
 
 
-def _run_git(*arguments: str) -> str:
+def list_changes() -> str:
+    """Return the modified and untracked files, except where benchmarks write their output."""
+    return run_git("status", "--porcelain", "--", ":!bench/results", ":!docs", ":!README.md")
+
+
+def run_git(*arguments: str) -> str:
     process = subprocess.run(
         ["git", *arguments],
         cwd=ROOT,

@@ -27,7 +27,7 @@ from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.local.ports import choose
 
 LOCUSTFILE = Path(__file__).with_name("locustfile.py")
-RECORDED_REQUESTS = 1_000_000  # Only runs of at least this size update docs/figures.md.
+RECORDED_REQUESTS = 1_000_000  # Only runs of at least this size update bench/results.
 SHARES = (0.5, 0.95, 0.99, 0.999)
 DELIVERING = ("deliver", "watch")  # Each of these requests stores one message.
 WORKERS_DEADLINE_S = 60

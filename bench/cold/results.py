@@ -1,4 +1,4 @@
-"""The results of the cold storage benchmark, and their section of docs/figures.md."""
+"""The results of the cold storage benchmark, and their tables."""
 
 from __future__ import annotations
 

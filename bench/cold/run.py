@@ -34,6 +34,7 @@ from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 MB = 1_000_000
 MEGABYTES, QUICK_MEGABYTES = 5_000, 40
+RECORDED_MEGABYTES = 1_000  # In a smaller store, the logs would distort the disk usage.
 TEXT_BYTES = 15 * MB  # The run without attachments stores the corpus about once.
 MIXED_OPTIONS = LocalOptions(nodes=2, witnesses=1, shards=8, imap_port=0)
 TEXT_OPTIONS = LocalOptions(nodes=1, shards=1)
@@ -179,7 +180,7 @@ async def _measure_text(directory: Path, server: SeaweedFs) -> StorageResult:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the benchmark, print its report, and write it to docs/figures.md after a full run."""
+    """Run the benchmark, print its report, and record it after a full run."""
     parser = argparse.ArgumentParser(prog="bench cold", description=__doc__)
     parser.add_argument("--megabytes", type=int, default=MEGABYTES, help="the amount of mail")
     parser.add_argument("--quick", dest="megabytes", action="store_const", const=QUICK_MEGABYTES)
@@ -196,8 +197,9 @@ def main(arguments: Sequence[str]) -> int:
         mixed = asyncio.run(_measure_mixed(Path(name, "mixed"), server, megabytes * MB))
         report("starting the run without attachments")
         text = asyncio.run(_measure_text(Path(name, "text"), server))
-    lines = [figures.format_provenance("make bench NAME=cold"), *format_results(mixed, text)]
+    command = f"make bench NAME=cold MEGABYTES={megabytes}"
+    lines = [figures.format_provenance(command), *format_results(mixed, text)]
     print(*lines, sep="\n")
-    if megabytes >= MEGABYTES:
+    if megabytes >= RECORDED_MEGABYTES:
         figures.write("cold", lines)
     return 0

@@ -35,7 +35,7 @@ def save(rows: Sequence[ComparisonRow], results: Results) -> None:
 
 
 def publish(group: str, results: Results) -> None:
-    """Replace the section of docs/figures.md that holds a group of rows."""
+    """Record the result of a group of rows."""
     command = f"make bench NAME=compare ROWS={group}"
     if group == "standalone":
         command += f" MESSAGES={results.scale.stored_messages}"

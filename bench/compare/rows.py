@@ -218,5 +218,5 @@ STANDALONE_ROWS: Final = (
     ),
 )
 ROWS: Final = (*ROTATION_ROWS, *STANDALONE_ROWS)
-# Each group has its own section in docs/figures.md.
+# Each group has its own file in bench/results.
 GROUPS: Final = {"rotation": ROTATION_ROWS, "standalone": STANDALONE_ROWS}

@@ -1,8 +1,8 @@
 """Compare mailraft with etcd, PostgreSQL, NATS and Dovecot.
 
 All servers run throughout, and each workload is measured on the peers in rotation. Partial results
-are written to build/compare.md. A run that measures a whole group of rows on all peers also updates
-that group's section of docs/figures.md.
+are written to build/compare.md. A run that measures a whole group of rows on all peers also records
+that group's result.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class ComparisonRun:
     async def measure_all(self, published_groups: Collection[str]) -> Results:
         """Measure all rows. A failed measurement is recorded and does not stop the others.
 
-        Each of `published_groups` is written to docs/figures.md as soon as it is complete.
+        Each of `published_groups` is recorded as soon as it is complete.
         """
         for server in self._create_servers():
             self.results.peers[server.name] = await asyncio.to_thread(server.describe)

@@ -82,9 +82,17 @@ async def _print_progress(operator: AdminClient, load: SteadyLoad) -> bool:
     return bool(jobs)
 
 
+async def _describe_step(step: str, operator: AdminClient, load: SteadyLoad) -> list[str]:
+    status = await operator.status()
+    disks = " ".join(f"{each.disk_used_bytes // MIB:,}" for each in status.nodes)
+    return [step, f"{load.stored_bytes // MIB:,}", f"{len(status.shards) - 1}", disks]
+
+
 async def _grow(
     cluster: LocalCluster, operator: AdminClient, load: SteadyLoad, megabytes: int
-) -> None:
+) -> list[str]:
+    """Grow the cluster, and return a table of its size after each step."""
+    rows = []
     for step in range(1, STEPS + 1):
         await load.add_accounts(ACCOUNTS * megabytes // MEGABYTES * step // STEPS)
         await load.add_mail(megabytes * MIB * step // STEPS)
@@ -92,12 +100,15 @@ async def _grow(
             await cluster.grow()
         await _wait_for_copies(operator)
         await _print_progress(operator, load)
+        rows.append(await _describe_step(str(step), operator, load))
     busy_s = time.monotonic()
     async with asyncio.timeout(SETTLE_DEADLINE_S):
         while time.monotonic() < busy_s + QUIET_S:
             await asyncio.sleep(QUIET_S / 6)
             if await _print_progress(operator, load):
                 busy_s = time.monotonic()
+    rows.append(await _describe_step("settled", operator, load))
+    return figures.table(["step", "mail, MiB", "shards", "disk of each node, MiB"], rows)
 
 
 async def _measure(directory: Path, megabytes: int) -> tuple[list[str], bool]:
@@ -115,10 +126,11 @@ async def _measure(directory: Path, megabytes: int) -> tuple[list[str], bool]:
                 await operator.change_settings(scaled, ["split_bytes"])
             load = SteadyLoad(cluster, mail, operator)
             load.phase = NORMAL
+            load.counts.update({"kills during a move": 0, "kills during a split": 0})
             await load.add_accounts(10)
             async with load.run(), asyncio.TaskGroup() as group:
                 killing = group.create_task(_kill_during_jobs(cluster, operator, load))
-                await _grow(cluster, operator, load, megabytes)
+                steps = await _grow(cluster, operator, load, megabytes)
                 killing.cancel()
             await load.check()
             status = await operator.status()
@@ -136,7 +148,7 @@ async def _measure(directory: Path, megabytes: int) -> tuple[list[str], bool]:
         ("disk of each node, MiB", " ".join(f"{each:,}" for each in disks)),
         ("largest deviation from their mean", f"{deviation:.0%}"),
     ]
-    return figures.table(["from one node to five", "result"], rows), load.has_failed
+    return [*figures.table(["from one node to five", "result"], rows), "", *steps], load.has_failed
 
 
 def main(arguments: list[str]) -> int:

@@ -1,7 +1,7 @@
 """Compares the latency of IMAP and POP3 with Dovecot's in a mailbox of 10,000 messages.
 
 Partial results are written to build/imap.md. A run of all rows at the full size also updates
-docs/figures.md, but without the figures of the checkout that --against adds.
+its result file, but without the figures of the checkout that --against adds.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class ImapComparison:
         return timings
 
     def format_section(self) -> Iterator[str]:
-        """Yield the lines for docs/figures.md, which compare only with Dovecot."""
+        """Yield the lines for bench/results, which compare only with Dovecot."""
         yield figures.format_provenance("make bench NAME=imap")
         yield f"Rounds: {self._options.rounds}. Mail: {message_source.describe()}."
         ours, theirs = self._timers[MAILRAFT].hits, self._timers[DOVECOT].hits

@@ -12,7 +12,7 @@ Measure = Callable[[int], Coroutine[None, None, list[str]]]
 
 
 def run(name: str, measure: Measure, size: int, arguments: Sequence[str]) -> int:
-    """Run a benchmark and print its table. Unless --quick is given, update docs/figures.md."""
+    """Run a benchmark and print its table. Unless --quick is given, record the result."""
     parser = argparse.ArgumentParser(prog=f"bench {name}")
     parser.add_argument("--quick", action="store_true", help="use a twentieth of the size")
     quick = parser.parse_args(arguments).quick

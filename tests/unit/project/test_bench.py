@@ -1,4 +1,4 @@
-"""Tests of the benchmark harness, the benchmark reports and their sections in docs/figures.md."""
+"""Tests of the benchmark harness, the benchmark reports and their files in bench/results."""
 
 from __future__ import annotations
 
@@ -10,12 +10,10 @@ import time
 from collections.abc import Awaitable, Callable
 from importlib import import_module
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 from bench import __main__ as runner
 from bench import figures, harness, load, placement, scale, tradeoffs
-from bench.compare.report import SECTIONS
 from bench.harness import Workload, WorkloadResult, percentile, run, run_units
 from bench.load import LoadResult, RequestStats, read_requests
 from bench.micro.observability import MetricsLayer
@@ -25,7 +23,7 @@ from bench.tradeoffs import Availability, LevelResult
 ROOT = figures.ROOT
 
 
-# ---- The runner and docs/figures.md --------------------------------------------------------------
+# ---- The runner and bench/results ----------------------------------------------------------------
 
 
 def test_every_benchmark_has_a_target_and_a_main() -> None:
@@ -37,37 +35,15 @@ def test_every_benchmark_has_a_target_and_a_main() -> None:
         assert callable(import_module(f"bench.{module}").main)
 
 
-def test_writing_replaces_only_one_section(tmp_path: Path) -> None:
-    """Writing a section keeps the surrounding text, and an unknown section is an error."""
-    page = tmp_path / "figures.md"
-    page.write_text("a\n<!-- x -->\nold\n<!-- end -->\nb\n<!-- y -->\nother\n<!-- end -->\n")
-    figures.write("x", ["new", "", *figures.table(["", "n"], [("row", "1")])], page)
-    table = "|  | n |\n|---|--:|\n| row | 1 |\n"
-    after = "b\n<!-- y -->\nother\n<!-- end -->\n"
-    assert page.read_text() == f"a\n<!-- x -->\nnew\n\n{table}<!-- end -->\n{after}"
-    with pytest.raises(ValueError, match="no section z"):
-        figures.write("z", [], page)
-
-
-def test_page_has_one_section_per_benchmark() -> None:
-    """The page has exactly the sections that the benchmarks write, and each section names its
-    command.
-    """
-    pattern = r"<!-- (?!end )(\S+) -->\n(?:`make bench NAME=([a-z-]+)|<!-- end -->)"
-    sections = dict(re.findall(pattern, figures.PAGE.read_text("utf-8")))
-    writing = {
-        name for name, (module, _) in runner.BENCHES.items() if "figures.write(" in _source(module)
-    }
-    assert set(sections) == writing | set(SECTIONS.values())
-    for name, command in sections.items():
-        if command:  # A new section is empty until its benchmark has run.
-            assert command == ("compare" if name in SECTIONS.values() else name)
-
-
-def _source(module: str) -> str:
-    path = ROOT / "bench" / module.replace(".", "/")
-    texts = path.parent.glob("*.py") if "." in module else [path.with_suffix(".py")]
-    return "".join(each.read_text("utf-8") for each in texts)
+def test_every_result_has_a_command_and_a_method() -> None:
+    """Each result begins with its command, and the guide to the benchmarks links to it."""
+    guide = (ROOT / "bench/README.md").read_text("utf-8")
+    paths = list(figures.RESULTS.iterdir())
+    assert {each.name for each in paths} == set(re.findall(r"\(results/(.+?)\)", guide))
+    for path in paths:
+        found = re.match(r"`(?:make bench NAME=([a-z-]+)|python -m )", path.read_text("utf-8"))
+        assert found, path
+        assert found[1] in {None, *runner.BENCHES}
 
 
 # ---- The load harness ----------------------------------------------------------------------------
@@ -258,7 +234,7 @@ def test_tradeoffs_reports_each_level() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_placement_at_a_thousand_nodes(tmp_path: Path) -> None:
+def test_placement_at_a_thousand_nodes() -> None:
     """At 1,000 nodes, skew is bounded, changes move few replicas, and the page matches a fresh
     run.
     """
@@ -274,10 +250,8 @@ def test_placement_at_a_thousand_nodes(tmp_path: Path) -> None:
             assert outcome.moved < outcome.moved_by_ring, outcome
             assert outcome.skew < 1.11, outcome
             assert outcome.leader_skew < 1.11, outcome
-    fresh, text = tmp_path / "figures.md", figures.PAGE.read_text("utf-8")
-    fresh.write_text(text, "utf-8")
-    figures.write("placement", placement.report(simulations[0]), fresh)
-    assert fresh.read_text("utf-8") == text, (
+    recorded = (figures.RESULTS / "placement.md").read_text("utf-8").splitlines()
+    assert list(placement.report(simulations[0])) == recorded, (
         "run `make bench NAME=placement` and review the difference"
     )
 

@@ -1,0 +1,1 @@
+"""`make figures`, which measures the published figures and writes their pages and plots."""

@@ -1,0 +1,96 @@
+"""A resumable series of benchmarks under the same conditions."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from bench import figures
+from bench.publish.catalog import PUBLISHED
+from bench.publish.conditions import MeasurementRefusedError, describe_conditions
+
+COMMAND = (sys.executable, "-u", "-m", "bench")
+DEADLINE_FACTOR = 6  # A benchmark is stopped after this multiple of its estimated duration.
+CLEANUP_DEADLINE_S = 60.0
+
+
+class Measurement:
+    """A directory with each benchmark's log and result, and a record of each completed one."""
+
+    def __init__(self, directory: Path, *, is_quick: bool) -> None:
+        self.directory, self._is_quick = directory, is_quick
+        self._conditions = describe_conditions()
+
+    def list_completed(self) -> list[str]:
+        """Return the completed benchmarks, or refuse if one had other conditions."""
+        names = [name for name in PUBLISHED if (self.directory / f"{name}.json").exists()]
+        for name in names:
+            recorded = json.loads((self.directory / f"{name}.json").read_bytes())
+            _require_equal(name, recorded, self._conditions)
+        return names
+
+    def discard(self, name: str) -> None:
+        for suffix in ("json", "md"):
+            (self.directory / f"{name}.{suffix}").unlink(missing_ok=True)
+
+    def measure(self, name: str) -> bool:
+        """Run one benchmark, and return whether it has completed."""
+        self.discard(name)
+        benchmark, log = PUBLISHED[name], self.directory / f"{name}.log"
+        arguments = benchmark.arguments.split() + (["--quick"] if self._is_quick else [])
+        print(f"==> {name} (log: {log})", flush=True)
+        start_s = time.monotonic()
+        has_passed = self._run(arguments, log, DEADLINE_FACTOR * 60 * benchmark.minutes)
+        has_passed &= self._is_quick or (self.directory / f"{name}.md").exists()
+        # A benchmark starts processes throughout, so it would have run any edit made meanwhile.
+        _require_equal(name, self._conditions, describe_conditions())
+        if has_passed:
+            record = self.directory / f"{name}.tmp"
+            record.write_text(json.dumps(self._conditions), "utf-8")
+            record.replace(record.with_suffix(".json"))
+        outcome = "completed" if has_passed else "FAILED"
+        print(f"    {outcome} after {time.monotonic() - start_s:.0f} s", flush=True)
+        return has_passed
+
+    def _run(self, arguments: Sequence[str], log: Path, deadline_s: float) -> bool:
+        with log.open("wb") as output:
+            # In its own session, the benchmark receives one SIGINT, and can stop its servers.
+            process = subprocess.Popen(
+                [*COMMAND, *arguments],
+                env=os.environ | {figures.DIRECTORY_VARIABLE: str(self.directory)},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+        try:
+            return process.wait(deadline_s) == 0
+        except subprocess.TimeoutExpired:
+            print(f"    the benchmark has exceeded its deadline of {deadline_s:.0f} s")
+            return False
+        finally:
+            _stop(process)
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    process.send_signal(signal.SIGINT)
+    try:
+        process.wait(CLEANUP_DEADLINE_S)
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def _require_equal(name: str, before: dict[str, str], now: dict[str, str]) -> None:
+    for key, value in now.items():
+        if before.get(key) != value:
+            raise MeasurementRefusedError(
+                f"the {key} has changed since {name} was started, from {before.get(key)} to "
+                f"{value}; undo the change, or discard all results with OPTIONS=--restart"
+            )

@@ -1,0 +1,56 @@
+"""Reads the files in bench/results, which are the only source of the published figures."""
+
+from __future__ import annotations
+
+import re
+
+from bench import figures
+
+
+class RecordedResult:
+    """One benchmark's result: a line of provenance, followed by Markdown tables and text."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.text = (figures.RESULTS / f"{name}.md").read_text("utf-8")
+        # This is the version, the commit and the machine, which follow the command and the date.
+        self.origin = self.find(r", mailraft (.+)\.")
+        self.tables = [
+            [
+                [cell.strip() for cell in line[1:-1].split("|")]
+                for line in block.splitlines()
+                if not line.startswith("|---")
+            ]
+            for block in re.findall(r"(?m)(?:^\|.*\n)+", self.text)
+        ]
+
+    def find(self, pattern: str) -> str:
+        """Return the first group of a regular expression that the text must match."""
+        if not (found := re.search(pattern, self.text)):
+            raise ValueError(f"the result of {self.name} does not match {pattern!r}")
+        return found[1]
+
+    def get(self, row: str, column: str | int = 1, table: int = 0) -> str:
+        """Return a cell as it was recorded. A column is given by its heading or its position."""
+        headings, *rows = self.tables[table]
+        for cells in rows:
+            if cells[0] == row:
+                return cells[headings.index(column) if isinstance(column, str) else column]
+        raise ValueError(f"the result of {self.name} has no row {row!r}")
+
+    def select(self, *rows: str, table: int = 0) -> str:
+        """Format the given rows of a table, or all of them."""
+        headings, *chosen = self.tables[table]
+        if rows:
+            chosen = [[self.get(row, n, table) for n in range(len(headings))] for row in rows]
+        return "\n".join(figures.table(headings, chosen))
+
+    @property
+    def caveat(self) -> str:
+        """The paragraph that qualifies this run, if any. The next run replaces the whole file."""
+        return self.text.partition("\nCaveat: ")[2].strip()
+
+
+def parse_number(cell: str) -> float:
+    """Return the number with which a cell begins."""
+    return float(cell.split(maxsplit=1)[0].replace(",", ""))

@@ -1,0 +1,136 @@
+"""Tests that `make figures` and `make test-release` resume, and never mix different code."""
+
+import shutil
+import subprocess
+
+import pytest
+from bench import figures
+from bench.publish import __main__ as command
+from bench.publish import measurement, pages
+from bench.publish.catalog import PUBLISHED
+
+ROOT, RESULTS = figures.ROOT, figures.RESULTS
+# This stands in for every benchmark. It writes its result even if it then fails.
+BENCHMARK = """
+name=$1; [ "$3" != standalone ] || name=compare-standalone
+echo $name >> build/runs; echo new > "$BENCH_RESULTS_DIR/$name.md"
+[ ! -e build/edit ] || echo edit >> setup.py
+[ ! -e build/fail-$name ]
+"""
+
+
+def commit(path, text):
+    """Write a file and commit it."""
+    path.write_text(text)
+    figures.run_git("add", ".")
+    figures.run_git("-c", "user.name=Test", "-c", "user.email=test@example.org", "commit", "-mTest")
+
+
+@pytest.fixture
+def tree(tmp_path, monkeypatch):
+    """Return a small repository in which the benchmarks take no time."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(figures, "ROOT", tmp_path)
+    monkeypatch.setattr(figures, "RESULTS", tmp_path / "bench/results")
+    monkeypatch.setattr(measurement, "COMMAND", ("sh", "-c", BENCHMARK, "sh"))
+    monkeypatch.setattr(command, "list_missing", lambda _: [])
+    monkeypatch.setattr(pages, "write_all", lambda: None)
+    figures.RESULTS.mkdir(parents=True)
+    (tmp_path / "build").mkdir()
+    figures.run_git("init")
+    commit(tmp_path / ".gitignore", "build\n")
+    return tmp_path
+
+
+def list_runs(tree):
+    """Return the benchmarks or suites that have been started, in order."""
+    return (tree / "build/runs").read_text().split()
+
+
+def test_figures_are_published_when_all_have_completed(tree):
+    """Only a failed benchmark is repeated, even after a commit that changes the documentation."""
+    (tree / "build/fail-imap").touch()
+    assert command.main([]) == 1
+    assert not list(figures.RESULTS.iterdir())
+    (tree / "build/fail-imap").unlink()
+    commit(tree / "CHANGELOG.md", "text")
+    assert command.main([]) == 0
+    assert list_runs(tree) == [*PUBLISHED, "imap"]
+    assert {each.stem for each in figures.RESULTS.iterdir()} == set(PUBLISHED)
+
+
+@pytest.mark.parametrize("cause", ["product code", "machine", "modified"])
+def test_other_conditions_are_refused(tree, monkeypatch, capsys, cause):
+    """No benchmark starts on other code, on another machine, or in a modified tree."""
+    assert command.main(["--only", "sieve"]) == 0
+    if cause == "product code":
+        commit(tree / "setup.py", "code")
+    elif cause == "machine":
+        monkeypatch.setattr(figures, "describe_machine", lambda: "another")
+    else:
+        (tree / "setup.py").touch()
+    assert command.main([]) == 2
+    assert cause in capsys.readouterr().err
+    assert list_runs(tree) == ["sieve"]
+    assert command.main(["--restart"]) == (2 if cause == "modified" else 0)
+
+
+def test_only_valid_results_are_published(tree):
+    """Neither a quick run nor a run during an edit counts, even for a partial publication."""
+    assert command.main(["--quick", "--partial"]) == 0
+    (tree / "build/edit").touch()
+    assert command.main(["--only", "sieve"]) == 2
+    (tree / "build/edit").unlink()
+    (tree / "setup.py").unlink()
+    assert command.main(["--only", "imap", "--partial"]) == 0
+    assert [each.stem for each in figures.RESULTS.iterdir()] == ["imap"]
+
+
+def test_a_single_benchmark_does_not_replace_a_published_result(tree, monkeypatch):
+    """A published result is replaced only through the directory of `make figures`."""
+    figures.write("imap", ["single"])
+    figures.write("bulk", ["single"])
+    monkeypatch.setenv(figures.DIRECTORY_VARIABLE, str(tree / "build"))
+    figures.write("imap", ["collected"])
+    assert [each.stem for each in figures.RESULTS.iterdir()] == ["bulk"]
+    assert (tree / "build/imap.md").read_text() == "collected\n"
+
+
+def test_a_changed_result_outdates_its_pages_and_plot(tree):
+    """The committed pages match the results, and the check notices a changed figure."""
+    shutil.copytree(RESULTS, figures.RESULTS, dirs_exist_ok=True)
+    assert pages.list_outdated() == []
+    path = tree / "bench/results/compare.md"
+    path.write_text(path.read_text().replace("messages/s | ", "messages/s | 1"))
+    assert [each.stem for each in pages.list_outdated()] == ["README", "figures", "comparison"]
+
+
+@pytest.mark.slow
+def test_plots_are_deterministic():
+    """Drawing a result twice gives the same SVG."""
+    plots = pytest.importorskip("bench.publish.plots")
+    result = pages.RecordedResult("growth")
+    assert plots.draw(result) == plots.draw(result)
+
+
+def test_release_suites_resume_only_on_the_same_commit(tree, monkeypatch):
+    """A passed suite is skipped, unless the tree is modified or has another commit."""
+
+    def run():
+        script = ROOT / "tools/run_release_suites.sh"
+        done = subprocess.run(["sh", script, "a,N=1", "b"], capture_output=True, check=False)
+        return done.returncode, [line.split()[2] for line in done.stdout.splitlines()[-2:]]
+
+    monkeypatch.delenv("MAKEFLAGS", raising=False)
+    commit(tree / "Makefile", "a b:\n\techo $@$(N) >> build/runs; [ ! -e build/fail-$@ ]\n")
+    (tree / "build/fail-a").touch()
+    assert run() == (1, [b"FAILED", b"passed"])
+    (tree / "build/fail-a").unlink()
+    assert run() == (0, [b"passed", b"passed"])
+    assert list_runs(tree) == ["a1", "b", "a1"]
+    (tree / "setup.py").touch()
+    run()
+    run()
+    commit(tree / "setup.py", "code")
+    run()
+    assert list_runs(tree)[3:] == ["a1", "b"] * 3
