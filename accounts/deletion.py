@@ -28,7 +28,9 @@ class AccountDeletion:
     async def plan(cls, client: AsyncClient, account_id: str, domains: Iterable[str] = ()) -> Self:
         """Plan a deletion. In `domains`, the target `user@domain` refers to the account `user`."""
         account = await client.get_account(account_id)
-        references, warnings = await alias_warnings.load_references(client, domains)
+        references, warnings = await alias_warnings.load_references(
+            client, domains, deleting=account_id
+        )
         changes = await references.plan_deletion(account_id)
         warnings += await alias_warnings.describe_ambiguous(references, account_id)
         if queued_mails := await _count_queued_mails(client, account):

@@ -16,13 +16,14 @@ from functools import partial
 from itertools import islice
 from typing import Final, Generic, TypeAlias, TypeVar
 
+from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.alias_listing import STALE_MAPS_MAX
 from mailraft.common.concurrency import run_concurrently
 from mailraft.router.core.map_refresh import REFRESH_INTERVAL_S
 from mailraft.v1 import account_pb2, login_pb2
 from mailraft.wire import errors, limits
-from mailraft.wire.name_search import get_sort_key
+from mailraft.wire.name_search import DOMAINS_MAX, get_sort_key
 
 USER: Final = account_pb2.NAME_KIND_USER
 TEAM: Final = account_pb2.NAME_KIND_TEAM
@@ -81,6 +82,34 @@ async def count_names(
     return (await search_names(client, kinds, domains=domains, limit=1)).total
 
 
+async def find_holders(client: AsyncClient, user: str) -> list[DirectoryEntry]:
+    """Return the aliases and forwarding accounts that may have a target for a folded user name."""
+
+    async def read(name: str) -> DirectoryEntry:
+        with contextlib.suppress(errors.AliasNotFoundError):
+            return DirectoryEntry.from_alias(await client.get_alias(name))
+        account = await client.get_account(name, consistency=Consistency.LINEARIZABLE)
+        return DirectoryEntry.from_account(account)
+
+    holders, after = list[DirectoryEntry](), ""
+    while True:
+        page = await search_names(
+            client, (USER, TEAM, ALIAS), after=after, limit=limits.PAGE_SIZE_MAX, target_user=user
+        )
+        holders += (await _read_items(page, read)).items
+        if not (after := page.next_after):
+            return holders
+
+
+async def find_used_domains(client: AsyncClient, domains: Collection[str]) -> set[str]:
+    """Return those of some domains that have an account or an alias, in lower-case ASCII."""
+    used, remaining = set[str](), iter(domains)
+    while batch := list(islice(remaining, DOMAINS_MAX)):
+        search = partial(client.search_names, kinds=(USER, TEAM, ALIAS), domains=batch, limit=1)
+        used.update(*(each.used_domains for each in await _query_all_shards(client, search)))
+    return used
+
+
 async def search_names(
     client: AsyncClient,
     kinds: Kinds,
@@ -89,6 +118,7 @@ async def search_names(
     domains: Collection[str] | None = None,
     after: str = "",
     limit: int = 50,
+    target_user: str | None = None,
 ) -> SearchPage[str]:
     """Return the matching names of all shards, or raise the error of a shard that is unreadable."""
     if not 1 <= limit <= limits.PAGE_SIZE_MAX:
@@ -102,8 +132,7 @@ async def search_names(
         domains=domains or (),
         after=after,
         limit=limit,
-        consistency=Consistency.LEASE,
-        deadline_s=SEARCH_DEADLINE_S,
+        target_user=target_user,
     )
     responses = await _query_all_shards(client, search)
     merged = heapq.merge(*(each.names for each in responses), key=get_sort_key)
@@ -114,8 +143,9 @@ async def search_names(
 
 
 async def _query_all_shards(
-    client: AsyncClient, search: Callable[[int], Awaitable[account_pb2.SearchNamesResponse]]
+    client: AsyncClient, search: Callable[..., Awaitable[account_pb2.SearchNamesResponse]]
 ) -> list[account_pb2.SearchNamesResponse]:
+    search = partial(search, consistency=Consistency.LEASE, deadline_s=SEARCH_DEADLINE_S)
     for _ in range(STALE_MAPS_MAX):
         cluster_map = await client.cluster_map()
         calls = (partial(search, each.id) for each in cluster_map.shards)

@@ -13,6 +13,7 @@ from mailraft.wire.addresses import MailAddress, ascii_domain
 
 GROUP_ACCOUNT_PREFIX: Final = "$group:"
 TEAM_ATTRIBUTE: Final = "mailraft.team"
+FORWARD_ATTRIBUTE: Final = "mailraft.forward"
 # The targets of the alias with this local part are `@old` and `@new`, in this order.
 DOMAIN_INTENT_USER: Final = "mailraft.rename"
 DOMAINS_MAX: Final = 1_000

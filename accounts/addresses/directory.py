@@ -16,7 +16,7 @@ from mailraft.accounts.shares.names import is_group_account
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.concurrency import run_concurrently
 from mailraft.v1 import account_pb2, login_pb2
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, limits, name_search
 from mailraft.wire.addresses import (
     MailAddress,
     ascii_domain,
@@ -28,7 +28,7 @@ from mailraft.wire.addresses import (
 
 # An alias cannot have the same name as an account. An account that forwards its mail therefore
 # lists the forwarding addresses in this attribute, one per line.
-FORWARD_ATTRIBUTE: Final = "mailraft.forward"
+FORWARD_ATTRIBUTE: Final = name_search.FORWARD_ATTRIBUTE
 # This attribute holds the time at which the forwarding addresses were set, in milliseconds.
 FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 # Without name pointers, the listing of names may be this old. For that long, an existing name can

@@ -1,8 +1,8 @@
 """Finds and rewrites the alias targets that refer to an account.
 
 A target is only a name, and an alias may be stored in a different shard than the account. The
-commands that rename, delete or create an account must therefore scan all aliases and forwarding
-addresses.
+commands that rename or create an account therefore scan all aliases and forwarding addresses, and a
+deletion searches every shard.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Self
 
+from mailraft.accounts import search
+from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import (
     AddressDirectory,
     DirectoryEntry,
@@ -114,6 +116,29 @@ class AliasReferences:
     async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
         """Read all aliases and accounts. Raises MailraftError."""
         return cls(client, await list_entries(client), domains)
+
+    @classmethod
+    async def load_for_deletion(
+        cls, client: AsyncClient, account_id: str, domains: Iterable[str] = ()
+    ) -> Self:
+        """Read only what may lead to one account, for `plan_deletion` and `find_ambiguous`."""
+        fold_user = get_delimiter().fold_user
+        holders: dict[str, DirectoryEntry] = {}
+        pending, searched = {fold_user(account_id)}, set[str]()
+        try:
+            while pending:
+                searched.add(user := pending.pop())
+                found = await search.find_holders(client, user)
+                holders |= {each.name: each for each in found}
+                pending |= {
+                    fold_user(each.name) for each in found if not each.is_account
+                } - searched
+            targets = (target for each in holders.values() for target in each.targets)
+            named = {MailAddress.parse(each).domain for each in targets}
+            used = await search.find_used_domains(client, named)
+        except errors.UnimplementedError:  # A server is older than 0.6.0.
+            return await cls.load(client, domains)
+        return cls(client, sorted(holders.values()), [*domains, *used])
 
     def assume(self, entries: Iterable[DirectoryEntry]) -> None:
         """Make later lookups use these entries instead of the stored ones."""

@@ -10,10 +10,15 @@ from mailraft.wire import errors
 
 
 async def load_references(
-    client: AsyncClient, domains: Iterable[str] = ()
+    client: AsyncClient, domains: Iterable[str] = (), *, deleting: str = ""
 ) -> tuple[AliasReferences, list[str]]:
-    """Return all alias targets, or none and a warning if the certificate may not list aliases."""
+    """Return all alias targets, or none and a warning if the certificate may not list aliases.
+
+    With `deleting`, only the targets that concern the deletion of that account are returned.
+    """
     try:
+        if deleting:
+            return await AliasReferences.load_for_deletion(client, deleting, domains), []
         return await AliasReferences.load(client, domains), []
     except errors.PermissionDeniedError:
         warning = "aliases were not checked, because this certificate may not list them"

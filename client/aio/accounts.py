@@ -86,6 +86,7 @@ class AccountCalls(ClientBase):
         domains: Collection[str] = (),
         after: str = "",
         limit: int = 0,
+        target_user: str | None = None,
         **args: Unpack[ReadArgs],
     ) -> account_pb2.SearchNamesResponse:
         """Return the names of one shard's accounts or aliases that contain a text, in order.
@@ -101,6 +102,7 @@ class AccountCalls(ClientBase):
             domains=domains,
             after=after,
             limit=limit,
+            target_user=target_user,
         )
         response: account_pb2.SearchNamesResponse = await self._send(
             request, self._get_deadline_s(args)

@@ -37,7 +37,16 @@ _SAFE_EXCEPTION_FIELDS = (
 # The audit log fields that identify a caller and are replaced with pseudonyms.
 _CALLER_FIELDS = ("caller", "peer")
 # A gateway's log has these fields, in which a name need not look like an email address.
-_NAME_FIELDS = ("account", "master", "caller", "sender", "recipient", "message_id", "mailbox")
+_NAME_FIELDS = (
+    "account",
+    "actor",
+    "master",
+    "caller",
+    "sender",
+    "recipient",
+    "message_id",
+    "mailbox",
+)
 _KEYED_HASH = re.compile(r"[0-9a-f]{16}")
 KEY_BYTES = 32
 
@@ -104,7 +113,7 @@ class Redactor:
             entry = json.loads(line)
             entry.pop("reason", None)
             entry.pop("changes", None)
-            for name in ("account", "principal"):
+            for name in ("account", "principal", "actor"):
                 if entry.get(name):
                     entry[name] = self._make_pseudonym("name", str(entry[name]))
             for name in _CALLER_FIELDS:

@@ -6,7 +6,7 @@ step and an applied entry copy the current state of a name, so their order does 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Delete, Effect, Put, View
@@ -14,11 +14,13 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.query_index.sorted_names import SortedNames
+from mailraft.node.query_index.target_holders import TargetHolders
 from mailraft.v1.account_pb2 import NAME_KIND_ALIAS, NAME_KIND_TEAM, NAME_KIND_USER
 from mailraft.wire import name_search
 from mailraft.wire.slots import compute_slot
 
 _TEAM_MARK = name_search.TEAM_ATTRIBUTE.encode()
+_FORWARD_MARK = name_search.FORWARD_ATTRIBUTE.encode()
 
 
 class ShardNames:
@@ -29,6 +31,7 @@ class ShardNames:
         self._kinds: dict[str, int] = {}
         # The key is a kind and a domain. None stands for all domains.
         self._lists: dict[tuple[int, str | None], SortedNames] = {}
+        self._holders = TargetHolders()
         self._unread = _scan_names(view, slots)
 
     def read_next(self) -> bool:
@@ -45,9 +48,7 @@ class ShardNames:
                 continue  # A range deletion removes no name of these slots without its own effect.
             if keys.is_account_record(effect.key):
                 name = keys.parse_account(effect.key).decode()
-                # Every delivery rewrites an account record, so that case must be cheap.
-                is_user = isinstance(effect, Put) and _TEAM_MARK not in effect.value
-                if not is_user or self._kinds.get(name) != NAME_KIND_USER:
+                if isinstance(effect, Delete) or not self._remains_plain(name, effect.value):
                     self._refresh(name)
             elif effect.key.startswith(keys.ALIASES[0]):
                 self._refresh(keys.alias_name(effect.key))
@@ -57,8 +58,24 @@ class ShardNames:
         wanted = ((kind, domain) for kind in kinds for domain in domains or [None])
         return [self._lists[each] for each in wanted if each in self._lists]
 
+    def find_holders(self, kinds: Collection[int], user: str, after: str) -> Iterator[str]:
+        """Yield the names that follow `after` and may have a target for a user, in order."""
+        after_key = name_search.get_sort_key(after)
+        for key in sorted(map(name_search.get_sort_key, self._holders.find(user))):
+            if key > after_key and self._kinds[key[1]] in kinds:
+                yield key[1]
+
+    def _remains_plain(self, name: str, record: bytes) -> bool:
+        """Return whether an account was and still is a user without forwarding addresses.
+
+        Every delivery rewrites an account record, so this case is decided without parsing it.
+        """
+        was_plain = self._kinds.get(name) == NAME_KIND_USER and name not in self._holders
+        return was_plain and _TEAM_MARK not in record and _FORWARD_MARK not in record
+
     def _refresh(self, name: str) -> None:
-        old, new = self._kinds.get(name), self._read_kind(name)
+        old, (new, targets) = self._kinds.get(name), self._read_kind_and_targets(name)
+        self._holders.replace(name, targets)
         if old == new:
             return
         for domain in (None, name_search.get_domain(name)):
@@ -73,16 +90,20 @@ class ShardNames:
         else:
             self._kinds[name] = new
 
-    def _read_kind(self, name: str) -> int | None:
+    def _read_kind_and_targets(self, name: str) -> tuple[int | None, Sequence[str]]:
         if name_search.is_hidden(name) or compute_slot(name) not in self.slots:
-            return None
+            return None, ()
         # Unlike get(), this does not evict the rows that deliveries need from the view's cache.
         [stored] = self.view.get_many([keys.account_record(account_key_prefix(name))])
         if stored is None:
-            return NAME_KIND_ALIAS if logins.has_alias(self.view, name) else None
-        attributes = record_pb2.AccountRecord.FromString(stored).attributes
-        is_team = any(each.key == name_search.TEAM_ATTRIBUTE for each in attributes)
-        return NAME_KIND_TEAM if is_team else NAME_KIND_USER
+            if not logins.has_alias(self.view, name):
+                return None, ()
+            return NAME_KIND_ALIAS, logins.get_alias(self.view, name).targets
+        record = record_pb2.AccountRecord.FromString(stored)
+        attributes = {each.key: each.value for each in record.attributes}
+        kind = NAME_KIND_TEAM if name_search.TEAM_ATTRIBUTE in attributes else NAME_KIND_USER
+        forwarding = attributes.get(name_search.FORWARD_ATTRIBUTE, "")
+        return kind, forwarding.split("\n") if forwarding else ()
 
 
 def _scan_names(view: View, slots: range) -> Iterator[str]:

@@ -132,7 +132,7 @@ def tail(
     lines = [each for each in lines if each["outcome"] == "refused" or not refused]
     lines.sort(key=lambda each: str(each["time"]))
     columns = ["time", "server", "outcome", "caller", "method", "reason", "peer"]
-    optional = "account", "principal", "changes"
+    optional = "actor", "account", "principal", "changes"
     columns += [name for name in optional if any(name in each for each in lines[-count:])]
     rows = [tuple(_format_audit_field(each, name) for name in columns) for each in lines[-count:]]
     emit(output, lines[-count:], tuple(name.upper() for name in columns), rows)

@@ -49,12 +49,19 @@ class NameSearchHandler:
             if call.node.now_s() >= call.deadline_s:
                 raise errors.DeadlineExceededError("the names are still being indexed; try again")
             await time_slice.yield_if_expired()
-        matches = (each.search(text, request.after) for each in lists)
+        if request.HasField("target_user"):
+            matches = [index.find_holders(kinds, request.target_user, request.after)]
+        else:
+            matches = [each.search(text, request.after) for each in lists]
         names = list(islice(heapq.merge(*matches, key=name_search.get_sort_key), limit + 1))
         served = read_levels.make_served(replica, point, call)
         served.index = replica.applied_index
         return pb.SearchNamesResponse(
-            served=served, names=names[:limit], more=len(names) > limit, total=sum(map(len, lists))
+            served=served,
+            names=names[:limit],
+            more=len(names) > limit,
+            total=sum(map(len, lists)),
+            used_domains=sorted(each for each in domains if index.select(kinds, [each])),
         )
 
     def _open_index(self, replica: Replica, call: HandlerCall) -> ShardNames:
@@ -113,3 +120,5 @@ def _validate(request: pb.SearchNamesRequest) -> None:
     if "\n" in request.text:
         raise validate.bad_field_error("text", "must not contain a line break")
     validate.check_size(request.after, "after", limits.ACCOUNT_ID_MAX_BYTES, minimum=0)
+    if request.HasField("target_user") and (request.text or request.domains):
+        raise validate.bad_field_error("target_user", "cannot be combined with text or domains")

@@ -463,6 +463,7 @@ class SearchNamesRequest(_message.Message):
     DOMAINS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    TARGET_USER_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     text: _builtins.str
     """Returns only the names that contain this text, in any letter case. An international domain
@@ -472,6 +473,11 @@ class SearchNamesRequest(_message.Message):
     """Returns only the names that follow this one, which need not exist."""
     limit: _builtins.int
     """The maximum number of names, with the default and the limit of a page size."""
+    target_user: _builtins.str
+    """If present, returns the names that have an alias target or a forwarding address with this folded
+    local part, with any extension. Names with similar targets may be included. `text` and `domains`
+    must then be empty.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions:
         """min_state must be empty, because a state token belongs to a single account."""
@@ -496,12 +502,15 @@ class SearchNamesRequest(_message.Message):
         domains: _abc.Iterable[_builtins.str] | None = ...,
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
+        target_user: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "read_options", b"read_options", "target_user", b"target_user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "domains", b"domains", "kinds", b"kinds", "limit", b"limit", "read_options", b"read_options", "shard", b"shard", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "after", b"after", "domains", b"domains", "kinds", b"kinds", "limit", b"limit", "read_options", b"read_options", "shard", b"shard", "target_user", b"target_user", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__target_user: _TypeAlias = _typing.Literal["target_user"]  # noqa: Y015
+    _WhichOneofArgType__target_user: _TypeAlias = _typing.Literal["_target_user", b"_target_user"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__target_user) -> _WhichOneofReturnType__target_user | None: ...
 
 Global___SearchNamesRequest: _TypeAlias = SearchNamesRequest  # noqa: Y015
 
@@ -513,15 +522,20 @@ class SearchNamesResponse(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    USED_DOMAINS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """True if more names match."""
     total: _builtins.int
-    """The number of names of these kinds in these domains, regardless of `text` and `after`."""
+    """The number of names of these kinds in these domains, regardless of the other conditions."""
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names, ordered by their case-folded NFC form and then by their own code points."""
+
+    @_builtins.property
+    def used_domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of the requested domains that have such a name, in lower-case ASCII."""
 
     def __init__(
         self,
@@ -530,10 +544,11 @@ class SearchNamesResponse(_message.Message):
         names: _abc.Iterable[_builtins.str] | None = ...,
         more: _builtins.bool = ...,
         total: _builtins.int = ...,
+        used_domains: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "names", b"names", "served", b"served", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "names", b"names", "served", b"served", "total", b"total", "used_domains", b"used_domains"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

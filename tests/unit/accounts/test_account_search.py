@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import copy
 import random
+from unittest import mock
 
 import pytest
 
 from imap_gateway import run_single_node
 from mailraft.accounts import search
+from mailraft.accounts.aliases.references import AliasReferences
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.accounts.search import ALIAS, TEAM, USER
 from mailraft.client import AsyncClient, errors
 from mailraft.node.query_index import sorted_names
 from mailraft.node.query_index.shard_names import ShardNames
-from mailraft.wire.name_search import TEAM_ATTRIBUTE, get_sort_key
+from mailraft.wire.name_search import FORWARD_ATTRIBUTE, TEAM_ATTRIBUTE, get_sort_key
 from three_nodes import ThreeNodes, wait_until
 
 
@@ -104,6 +106,34 @@ async def test_index_follows_changes(mail):
     await mail.delete_alias("anna")
     await mail.delete_account("news", force=True)
     assert await list_by_kind() == ["ben hanna", "", ""]
+
+
+async def test_a_deletion_needs_no_listing(mail, monkeypatch):
+    """The index leads to the same alias changes as a listing, which older nodes still get."""
+    assert await search.find_holders(mail, "anna") == []
+    for name in ("anna", "annabel", "ben@a.test", "carl", "dora"):
+        await mail.create_account(name)
+    for name in ("carl", "dora"):
+        await mail.update_account(name, attributes={FORWARD_ATTRIBUTE: "x@far.test\nanna"})
+    await mail.update_account("dora", attributes={})
+    aliases = {"info": "ANNA+x@a.test", "all": "info carl", "far": "anna@far.test", "b": "annabel"}
+    for name, targets in aliases.items():
+        await mail.set_alias(name, targets.split())
+    assert [each.name for each in await search.find_holders(mail, "anna")] == [
+        "carl",
+        "far",
+        "info",
+    ]
+
+    async def plan_without(method):
+        with monkeypatch.context() as patch:
+            patch.setattr(AsyncClient, method, mock.Mock(side_effect=errors.UnimplementedError))
+            references = await AliasReferences.load_for_deletion(mail, "anna")
+            return await references.plan_deletion("anna"), await references.find_ambiguous("anna")
+
+    changes, ambiguous = await plan_without("list_accounts")
+    assert [each.holder.name for each in (*changes, *ambiguous)] == ["carl", "info", "all", "far"]
+    assert await plan_without("search_names") == (changes, ambiguous)
 
 
 async def test_changes_while_the_index_is_built(mail, monkeypatch):

@@ -135,12 +135,13 @@ def test_only_the_audit_file_names_the_users_of_a_grant(tmp_path, caplog):
         write_options={"principal": make_principal("anna")},
         changes=[{"grant": make_grant("F1", "rl", "hugo")}],
     )
-    entry, path = AuditEntry(METHOD, CALLER, "peer", rights_request=request), tmp_path / "audit"
+    entry = AuditEntry(METHOD, CALLER, "peer", rights_request=request, actor="berta")
+    path = tmp_path / "audit"
     AuditLog(path).record(entry)
     shown = CliRunner().invoke(app, ["audit", "tail", str(path)], env={"COLUMNS": "400"}).output
     assert "replace lr in F1 for account hugo" in shown
     AuditLog(None, account_key=b"key").record(entry)
     [bundled] = Redactor({}).redact_audit_log([path.read_text()])
-    for name in ("anna", "hugo"):
+    for name in ("anna", "hugo", "berta"):
         assert name in shown
         assert name not in bundled + str(vars(caplog.records[-1]))

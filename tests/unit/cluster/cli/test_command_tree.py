@@ -29,7 +29,15 @@ READ_ONLY = {
     *("shard show", "rebalance plan", "job list", "job show", "alarm list", "check hash"),
     *("check blobs", "check health", "backup list", "backup verify", "settings get"),
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
-    *("alias list", "account list", "mailbox list", "mail search", "mail watch", "index status"),
+    *(
+        "alias list",
+        "account list",
+        "mailbox expiry",
+        "mailbox list",
+        "mail search",
+        "mail watch",
+        "index status",
+    ),
     *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list", "domain list"),
     *("who", "backup list-keys", "cold check", "cold status", "check packs"),
 }

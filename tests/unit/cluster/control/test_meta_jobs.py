@@ -184,6 +184,7 @@ def test_settings_change_by_field() -> None:
         (("nothing",), {}),
         (("replicas_per_shard",), {"replicas_per_shard": 2}),
         (("concurrent_moves",), {"concurrent_moves": 0}),
+        (("junk_expunge_after_ms",), {"junk_expunge_after_ms": 30_000}),
         (("concurrent_moves",), {"concurrent_moves": settings.CONCURRENT_MOVES_MAX + 1}),
     ],
 )
@@ -203,6 +204,17 @@ def test_default_quota_needs_feature_level_4(level: int, reason: str, distribute
     meta = MetaDriver(initial)
     assert get_rejection_reason(meta.change("default_max_bytes", default_max_bytes=500)) == reason
     assert meta.map.policy.default_max_bytes == distributed
+
+
+@pytest.mark.parametrize("name", ["trash_expunge_after_ms", "junk_expunge_after_ms"])
+@pytest.mark.parametrize(("level", "distributed"), [(4, 0), (5, 3_600_000)])
+def test_expiry_needs_feature_level_5(name: str, level: int, distributed: int) -> None:
+    """Below level 5, every replica rejects an age as 0.5.0 does. Above, the map carries it."""
+    initial = make_initial_map()
+    initial.feature_level = level
+    meta = MetaDriver(initial)
+    meta.change(name, **{name: 3_600_000})
+    assert getattr(meta.map.policy, name) == distributed
 
 
 def test_default_ack_accepted_requires_allow_accepted() -> None:
