@@ -12,6 +12,7 @@ from typing import Final
 
 from mailraft.accounts import lessons
 from mailraft.accounts.addresses import former_names
+from mailraft.accounts.logins import web_documents
 from mailraft.accounts.queue import entries
 from mailraft.accounts.scripts import memory
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT
@@ -93,6 +94,8 @@ KINDS: Final = (
     SHARE_VIEWS := DataKind((share_records.VIEW_PREFIX,), _COPY, _ADD, _SKIP, _SKIP),
     # Pointers follow the current rights, which the restore of an account leaves unchanged.
     SHARE_POINTERS := DataKind((share_records.PREFIX,), _COPY, _SKIP, _SKIP, _SKIP),
+    # A copy could bring back a session, a token or an admin that has been revoked.
+    WEB_RECORDS := DataKind((web_documents.PREFIX,), _SKIP, _SKIP, _SKIP, _SKIP),
     JOURNAL := DataKind((JOURNAL_PREFIX,), _SKIP, _SKIP, _SKIP, _SKIP),
     RESTORE_MARKERS := DataKind((RESTORE_PREFIX,), _COPY, _SKIP, _SKIP, _SKIP),
     # The letter case of keywords is stored in attributes of the INBOX.

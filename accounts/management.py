@@ -13,10 +13,11 @@ from typing import NamedTuple
 from mailraft.accounts.dry_run import check_new_account
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.search import search_accounts
-from mailraft.accounts.shares.names import TEAM_ATTRIBUTE, is_group_account
+from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.client import AsyncClient, Consistency
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire.name_search import is_internal_account
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +111,7 @@ async def list_accounts(
         each
         async for each in listing
         if fnmatchcase(each.account_id, pattern)
-        and not is_group_account(each.account_id)
+        and not is_internal_account(each.account_id)
         and (unused_since_ms is None or TEAM_ATTRIBUTE not in each.attributes)
         and (each.disabled or not only_disabled)
         and (

@@ -12,6 +12,7 @@ import idna
 from mailraft.wire.addresses import MailAddress, ascii_domain
 
 GROUP_ACCOUNT_PREFIX: Final = "$group:"
+WEB_ACCOUNT: Final = "$web"  # This account holds the tokens and links of the web process.
 TEAM_ATTRIBUTE: Final = "mailraft.team"
 FORWARD_ATTRIBUTE: Final = "mailraft.forward"
 # The targets of the alias with this local part are `@old` and `@new`, in this order.
@@ -20,9 +21,14 @@ DOMAINS_MAX: Final = 1_000
 TEXT_MAX_BYTES: Final = 1_024
 
 
+def is_internal_account(account_id: str) -> bool:
+    """Return whether an account has no mail, no address and no login, and is not listed."""
+    return account_id == WEB_ACCOUNT or account_id.startswith(GROUP_ACCOUNT_PREFIX)
+
+
 def is_hidden(name: str) -> bool:
     """Return whether an account or an alias holds records of mailraft instead of receiving mail."""
-    return name.startswith((GROUP_ACCOUNT_PREFIX, f"{DOMAIN_INTENT_USER}@"))
+    return is_internal_account(name) or name.startswith(f"{DOMAIN_INTENT_USER}@")
 
 
 def fold_text(text: str) -> str:

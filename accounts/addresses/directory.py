@@ -12,7 +12,6 @@ from typing import Final, NamedTuple, Self
 from mailraft.accounts.addresses.former_names import is_former_name
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_intents import CopyMark
-from mailraft.accounts.shares.names import is_group_account
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.concurrency import run_concurrently
 from mailraft.v1 import account_pb2, login_pb2
@@ -25,6 +24,7 @@ from mailraft.wire.addresses import (
     has_control_characters,
     needs_pointer,
 )
+from mailraft.wire.name_search import is_internal_account
 
 # An alias cannot have the same name as an account. An account that forwards its mail therefore
 # lists the forwarding addresses in this attribute, one per line.
@@ -236,7 +236,7 @@ class AddressDirectory:
             not address.local_part
             or '"' in user_name  # Unquoting would give the user `"alice"` the account `alice`.
             or has_control_characters(name)
-            or is_group_account(name)
+            or is_internal_account(name)
             or len(name.encode()) > limits.ACCOUNT_ID_MAX_BYTES
         ):
             raise UnusableNameError("a login back end has returned a name that is no account id")
@@ -561,7 +561,7 @@ class AddressDirectory:
 
 
 def _is_searchable(key: str) -> bool:
-    if "$" in key and is_group_account(fold(key)):  # A group has no address and no login.
+    if "$" in key and is_internal_account(fold(key)):
         return False
     return len(key) <= limits.ALIAS_TARGET_MAX_BYTES and not has_control_characters(key)
 

@@ -9,10 +9,11 @@ from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.rename_intents import get_domain_intent_name, parse_domain_intent
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.renaming.intents import UnfinishedRenameError, get_domain
-from mailraft.accounts.shares.names import is_anyone_account, is_group_account
+from mailraft.accounts.shares.names import is_anyone_account
 from mailraft.common.errors import ClusterError, ExitCode, SettingsError
 from mailraft.wire import limits
 from mailraft.wire.addresses import fold
+from mailraft.wire.name_search import is_internal_account
 
 LISTED_NAMES_MAX: Final = 10
 
@@ -71,7 +72,7 @@ class DomainPlan:
         """Return whether the new domain has users who do not come from the old one."""
         return any(
             each.is_account
-            and not is_group_account(each.name)
+            and not is_internal_account(each.name)
             and get_domain(each.name) == self.new
             and self.find(f"{each.name.rpartition('@')[0]}@{self.old}") is None
             for each in self.entries

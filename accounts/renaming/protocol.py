@@ -42,6 +42,7 @@ from mailraft.common.progress import ProgressBar
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.addresses import fold
+from mailraft.wire.name_search import WEB_ACCOUNT
 
 # The maximum number of attempts to delete an account that keeps changing.
 CATCH_UP_ROUNDS_MAX: Final = 1_000
@@ -164,6 +165,8 @@ class AccountRename:
     async def _inspect(self) -> tuple[account_pb2.Account | None, account_pb2.Account | None]:
         """Return the old account and its copy. The first is None after the commit point."""
         old, new = self.old, self.new
+        if WEB_ACCOUNT in (old, new):
+            raise RenameConflictError(f"the name {WEB_ACCOUNT} is reserved for the web process")
         if is_group_account(old) != is_group_account(new):
             raise RenameConflictError("a user cannot become a group, nor a group a user")
         try:

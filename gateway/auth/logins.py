@@ -62,6 +62,7 @@ class LoginOptions:
     master_users: Sequence[str] = ()
     master_separator: str = "*"
     recipient_domains: Sequence[str] = ()
+    accepts_device_passwords: bool = True
 
     @property
     def external_backends(self) -> Sequence[Authenticator]:
@@ -191,10 +192,8 @@ class LoginManager:
         self._master_names = {addresses.canonicalize(each) for each in options.master_users}
         self._master_separator = options.master_separator
         self._recipient_domains = {ascii_domain(each) for each in options.recipient_domains}
-        backends = [
-            each if isinstance(each, Authenticator) else StoreAuthenticator(mail)
-            for each in options.backends
-        ]
+        store = StoreAuthenticator(mail, options.accepts_device_passwords)
+        backends = [each if isinstance(each, Authenticator) else store for each in options.backends]
         self._chain = [BackendCalls(each, "login", metrics) for each in backends]
         self._uses_store = any(each.name == STORE for each in backends)
         domains = [*addresses.domains, *options.recipient_domains]

@@ -24,8 +24,8 @@ class StoreAuthenticator(Authenticator):
     name = STORE
     timeout_s = 30.0
 
-    def __init__(self, mail: AsyncClient) -> None:
-        self._client = mail
+    def __init__(self, mail: AsyncClient, accepts_device_passwords: bool = True) -> None:
+        self._client, self._accepts_device_passwords = mail, accepts_device_passwords
 
     async def authenticate(self, request: AuthenticationRequest) -> Accepted | Refusal:
         """Verify the password against the hashes of the account that the login name identifies."""
@@ -43,6 +43,8 @@ class StoreAuthenticator(Authenticator):
             return Refusal.REJECTED if account else Refusal.UNKNOWN_USER
         if account is None:  # The name is not a login name, even if an account has this id.
             return Refusal.UNKNOWN_USER
+        if reply.name and not self._accepts_device_passwords:
+            return Refusal.REJECTED
         modseq = account.highest_modseq
         if reply.state:
             modseq = tokens.decode_state(reply.state).modseq

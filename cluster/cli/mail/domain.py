@@ -11,6 +11,7 @@ from mailraft.cluster.cli.mail import renaming
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.common.progress import show_progress
+from mailraft.wire.name_search import is_internal_account
 
 app = typer.Typer(help="Domains: list, rename.", no_args_is_help=True, rich_markup_mode=None)
 
@@ -26,9 +27,8 @@ async def list_(session: CommandSession) -> None:
     """
     from mailraft.accounts.aliases.references import list_entries
     from mailraft.accounts.renaming.intents import get_domain
-    from mailraft.accounts.shares.names import is_group_account
 
-    entries = [e for e in await list_entries(session.client) if not is_group_account(e.name)]
+    entries = [e for e in await list_entries(session.client) if not is_internal_account(e.name)]
     accounts = Counter(get_domain(each.name) for each in entries if each.is_account)
     aliases = Counter(get_domain(each.name) for each in entries if not each.is_account)
     rows = [(each, accounts[each], aliases[each]) for each in sorted(accounts | aliases)]

@@ -19,6 +19,7 @@ from mailraft.cluster.errors import ExitCode, FileError, SettingsError
 from mailraft.common import private_files
 from mailraft.common.progress import show_progress
 from mailraft.wire.limits import PAGE_SIZE_MAX
+from mailraft.wire.name_search import is_internal_account
 
 if TYPE_CHECKING:
     from mailraft.accounts.export_report import ExportedTable
@@ -132,7 +133,6 @@ async def export_accounts(
     Example: mailraft account export users
     """
     from mailraft.accounts.logins import exporting as account_export
-    from mailraft.accounts.shares.names import is_group_account
     from mailraft.client import Consistency
 
     _check_destination(file, force=force)
@@ -142,7 +142,7 @@ async def export_accounts(
     accounts = [
         each
         async for each in listing
-        if fnmatchcase(each.account_id, pattern) and not is_group_account(each.account_id)
+        if fnmatchcase(each.account_id, pattern) and not is_internal_account(each.account_id)
     ]
     with show_progress("exported", len(accounts), in_bytes=False) as bar:
         table = await account_export.export_accounts(session.client, accounts, bar)

@@ -1,0 +1,1 @@
+"""What all routes share: access rules, callers, limits, errors and rendering."""

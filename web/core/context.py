@@ -1,0 +1,106 @@
+"""What a handler knows about its request, and how it responds."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Final
+from urllib.parse import quote
+
+from aiohttp import web
+from multidict import MultiDict
+
+from mailraft.client import AsyncClient
+from mailraft.gateway.auth.logins import AuthenticatedUser, AuthenticationError
+from mailraft.web.core.caller import ANONYMOUS
+from mailraft.web.core.cookies import BrowserCookies
+from mailraft.web.core.services import WebServices
+from mailraft.web.records.admins import AdminRecord
+from mailraft.web.records.sessions import SessionLogin, WebSession
+
+_LOCAL_PATH: Final = re.compile(r"/(?!/).{0,4000}")
+
+
+class WebContext:
+    """One request. A handler runs after its access rule, size and CSRF token have been checked.
+
+    `peer` is the IP address of the client, also behind a trusted proxy.
+    """
+
+    def __init__(self, request: web.Request, services: WebServices, peer: str) -> None:
+        self.request, self.services, self.peer = request, services, peer
+        self.options = services.options
+        self.cookies = BrowserCookies(request.cookies, services.key, self.options.uses_https)
+        self.caller = ANONYMOUS
+        self.session: WebSession | None = None
+        self.admin: AdminRecord | None = None
+        self.body = b""
+        self.form: MultiDict[str] = MultiDict()
+        self.query: MultiDict[str] = MultiDict()
+        self.audited: list[tuple[str, str]] = []  # Each pair is an actor and an affected name.
+
+    @property
+    def client(self) -> AsyncClient:
+        """A client that names the caller in the audit logs of the nodes.
+
+        It cannot reach a later account that has the caller's name.
+        """
+        client, caller = self.services.client, self.caller
+        if caller.account_id:
+            client = client.for_incarnation(caller.account_id, caller.incarnation)
+        return client.for_actor(caller.name) if caller.name else client
+
+    def render(self, template: str, /, status: int = 200, **values: object) -> web.Response:
+        """Return a page. Its template also gets `viewer`, `path`, `notice` and `csrf_token`."""
+        common = {
+            "viewer": self.caller,
+            "path": self.request.path,
+            "notice": self.cookies.take_notice(),
+            "csrf_token": self.cookies.issue_csrf_token(),
+        }
+        text = self.services.templates.get_template(template).render(common | values)
+        body = text.encode(errors="replace")
+        return web.Response(status=status, body=body, content_type="text/html", charset="utf-8")
+
+    def redirect(self, path: str, notice: str = "") -> web.Response:
+        """Redirect to a path of this server, which shows `notice`. Any other target becomes `/`."""
+        if notice:
+            self.cookies.set_notice(notice)
+        # Browsers read a backslash as a slash and ignore tabs, so these must be encoded.
+        path = quote(path, safe="/?#&=%+@:,", errors="replace")
+        location = path if _LOCAL_PATH.fullmatch(path) else "/"
+        return web.Response(status=303, headers={"Location": location})
+
+    def audit(self, affected_name: str, actor: str = "") -> None:
+        """Name an account or alias that is about to be changed. `actor` defaults to the caller.
+
+        The audit record is written with the outcome, when the request ends.
+        """
+        self.audited.append((actor or self.caller.name, affected_name))
+
+    async def verify_password(self, name: str, password: str) -> AuthenticatedUser:
+        """Return the user who has this primary password. Raises AuthenticationError."""
+        return await self.services.logins.verify_password(name, password, self.peer)
+
+    async def confirm_password(self, password: str) -> AuthenticatedUser:
+        """Verify the caller's own primary password. Raises AuthenticationError."""
+        assert self.session is not None
+        user = await self.verify_password(self.session.login.login_name, password)
+        if (user.account_id, user.incarnation) != (self.caller.account_id, self.caller.incarnation):
+            raise AuthenticationError
+        return user
+
+    async def renew_session(self, new_password: str) -> None:
+        """Keep this browser logged in after the caller has changed the password."""
+        assert self.session is not None
+        try:
+            user = await self.confirm_password(new_password)
+        except AuthenticationError:  # The password has changed again, which ends the session.
+            return
+        await self.start_session(replace(self.session.login, modseq=user.modseq))
+
+    async def start_session(self, login: SessionLogin) -> None:
+        """Replace the browser's session with a new one, which prevents session fixation."""
+        self.cookies.session = await self.services.sessions.create(login)
+        if self.session is not None:
+            await self.services.sessions.end(self.session)

@@ -1,0 +1,91 @@
+"""Verifies passwords with the gateway's back ends, and decides whether a session is still valid."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from mailraft.client import AsyncClient, errors
+from mailraft.gateway.auth.authenticator import (
+    Accepted,
+    AuthenticationRequest,
+    BackendUnavailableError,
+    SecretKind,
+)
+from mailraft.gateway.auth.calls import BackendCalls
+from mailraft.gateway.auth.identity import create_resolver
+from mailraft.gateway.auth.logins import (
+    AuthenticatedUser,
+    LoginAttempt,
+    LoginCredentials,
+    LoginManager,
+)
+from mailraft.gateway.auth.recipients import ExternalRecipients
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.web.core.metrics import WebMetrics
+from mailraft.web.core.options import WebOptions
+from mailraft.web.records.sessions import SessionLogin
+
+PROTOCOL: Final = "web"
+
+
+class WebLogins:
+    """Accepts only a user's own primary password: no device password and no master login."""
+
+    def __init__(self, client: AsyncClient, options: WebOptions, metrics: WebMetrics) -> None:
+        self._client, self._mail_log, self._metrics = client, options.mail_log, metrics
+        logins = replace(options.logins, master_users=(), accepts_device_passwords=False)
+        unexported = GatewayMetrics()
+        domains = [*options.domains, *logins.recipient_domains]
+        recipients = ExternalRecipients(logins.external_backends, domains, unexported)
+        self.addresses = create_resolver(
+            client, options.domains, recipients, options.recipient_delimiter
+        )
+        self._manager = LoginManager(client, self.addresses, self.record, options=logins)
+        self._external = [
+            BackendCalls(each, "login", unexported)
+            for each in logins.external_backends
+            if each.secret_kind is SecretKind.PASSWORD
+        ]
+
+    async def verify_password(self, name: str, password: str, peer: str) -> AuthenticatedUser:
+        """Return the user who has these credentials. Raises AuthenticationError after a delay."""
+        return await self._manager.log_in(LoginCredentials(name, password), peer, PROTOCOL)
+
+    def record(self, attempt: LoginAttempt) -> None:
+        """Count a login attempt, and log the line that fail2ban reads."""
+        self._metrics.logins.labels(attempt.outcome).inc()
+        self._mail_log.record_login(attempt)
+
+    async def is_revoked(self, login: SessionLogin) -> bool:
+        """Return whether the account was deleted or disabled, or its stored password changed."""
+        view = self._client.for_incarnation(login.account_id, login.incarnation)
+        try:
+            state = await view.get_login_state(login.account_id)
+        except errors.AccountNotFoundError:
+            return True
+        if "" not in state.password_modseqs:
+            return state.disabled or not login.external_password
+        return state.disabled or state.password_modseqs[""] > login.modseq
+
+    async def is_revoked_externally(self, login: SessionLogin, peer: str) -> bool:
+        """Return whether LDAP or the hook now rejects the password. Raises BackendUnavailableError.
+
+        A rejection is no guess, so it counts neither for the throttle nor for fail2ban.
+        """
+        if not login.external_password:
+            return False
+        request = AuthenticationRequest(login.login_name, login.external_password, peer, PROTOCOL)
+        outage: BackendUnavailableError | None = None
+        for calls in self._external:
+            try:
+                async with calls.acquire_slot():
+                    verdict = await calls.run(calls.backend.authenticate(request), lambda _: "")
+            except BackendUnavailableError as error:
+                outage = error
+                continue
+            if isinstance(verdict, Accepted):
+                return False
+        if outage is not None:
+            raise outage
+        return True

@@ -1,0 +1,1 @@
+"""The stored sessions, admins, tokens and login links. Commands use them without aiohttp."""
