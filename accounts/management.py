@@ -5,7 +5,7 @@ With `dry_run`, a function changes nothing, but raises the errors that the chang
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import NamedTuple
@@ -52,6 +52,7 @@ async def create_account(
     account_limits: AccountLimits | None = None,
     *,
     password_hash: str = "",
+    attributes: Mapping[str, str] | None = None,
     names: NewNameCheck | None = None,
     dry_run: bool = False,
 ) -> CreatedAccount:
@@ -68,6 +69,7 @@ async def create_account(
             account_id,
             max_bytes=wanted.max_bytes,
             max_messages=wanted.max_messages,
+            attributes=attributes,
             undelete_window_ms=wanted.undelete_window_ms or 0,
         )
         if password_hash:

@@ -31,6 +31,8 @@ from mailraft.wire.name_search import is_internal_account
 FORWARD_ATTRIBUTE: Final = name_search.FORWARD_ATTRIBUTE
 # This attribute holds the time at which the forwarding addresses were set, in milliseconds.
 FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
+# An account with this attribute does not store the mail that it forwards.
+FORWARD_ONLY_ATTRIBUTE: Final = "mailraft.forward.only"
 # Without name pointers, the listing of names may be this old. For that long, an existing name can
 # hide a new and more specific name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0
@@ -98,9 +100,22 @@ def forwarding_targets(account: account_pb2.Account) -> tuple[str, ...]:
     return tuple(filter(None, account.attributes.get(FORWARD_ATTRIBUTE, "").split("\n")))
 
 
-def with_forwarding(account: account_pb2.Account, targets: Sequence[str]) -> dict[str, str]:
-    """Return the attributes of an account with its forwarding addresses replaced by `targets`."""
+def keeps_copy(account: account_pb2.Account) -> bool:
+    """Return whether an account also stores the mail that it forwards."""
+    return FORWARD_ONLY_ATTRIBUTE not in account.attributes or not forwarding_targets(account)
+
+
+def with_forwarding(
+    account: account_pb2.Account, targets: Sequence[str], *, keep_copy: bool | None = None
+) -> dict[str, str]:
+    """Return the attributes of an account with its forwarding addresses replaced by `targets`.
+
+    If `keep_copy` is None, that setting is unchanged.
+    """
     attributes = dict(account.attributes)
+    attributes.pop(FORWARD_ONLY_ATTRIBUTE, None)
+    if targets and not (keeps_copy(account) if keep_copy is None else keep_copy):
+        attributes[FORWARD_ONLY_ATTRIBUTE] = "true"
     attributes[FORWARD_ATTRIBUTE] = "\n".join(targets)
     attributes[FORWARD_TIME_ATTRIBUTE] = str(time.time_ns() // 1_000_000)
     if not targets:

@@ -19,6 +19,7 @@ from mailraft.accounts.addresses.directory import (
     DirectoryEntry,
     RecipientLookup,
     canonicalize,
+    keeps_copy,
 )
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_guard import DomainRenameGuard
@@ -137,11 +138,13 @@ class AddressResolver:
         if expansion.external and not (is_expanded and await expansion.was_retained(parsed, entry)):
             target = next(iter(expansion.external)).to_unquoted()
             raise ExternalTargetError(f"{address} has the external target {target!r}")
+        # A message that has reached LMTP is always stored in at least one account.
+        destinations = expansion.select_storing() or expansion.destinations
         return {
             destination: LocalRecipient(
                 account, address, _format_address(expansion.with_domain(final, parsed.domain))
             )
-            for destination, (account, final) in expansion.destinations.items()
+            for destination, (account, final) in destinations.items()
         }
 
     async def find_login_account(self, name: str, *, query_backends: bool = False) -> str:
@@ -206,6 +209,8 @@ class AddressResolver:
         if await expansion.is_retained(parsed, entry):
             await expansion.expand(parsed, entry)
             results = [parsed, *expansion.external]
+            if expansion.external and expansion.destinations and not expansion.select_storing():
+                del results[0]
         else:
             results = [
                 await expansion.qualify(target, parsed.domain) or parsed
@@ -296,6 +301,7 @@ class _Expansion:
         self._expanded: set[DirectoryEntry] = set()
         self._targets: dict[tuple[MailAddress, str], Sequence[_AliasTarget]] = {}
         self._target_count = 0
+        self._forwards_only: dict[str, bool] = {}
         self._pacer = Pacer()
 
     def get_owner(self) -> str:
@@ -304,6 +310,17 @@ class _Expansion:
             return self.own_account
         accounts = {destination.account_id for destination in self.destinations}
         return accounts.pop() if len(accounts) == 1 and not self.external else ""
+
+    def select_storing(self) -> dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]]:
+        """Return the destinations without the accounts that forward their mail and keep no copy.
+
+        Those accounts remain in `destinations`, because they still own their login and address.
+        """
+        return {
+            destination: each
+            for destination, each in self.destinations.items()
+            if not self._forwards_only.get(destination.account_id)
+        }
 
     async def find(self, address: MailAddress) -> DirectoryEntry | None:
         """Return the account or alias that matches the address, or None.
@@ -404,7 +421,10 @@ class _Expansion:
         if not entry.targets:
             return
         direct_targets = await self.resolve_targets(address, entry)
+        if entry.is_account and not keeps_copy(self.directory.get_account(entry)):
+            self._forwards_only.setdefault(entry.name, True)
         if entry.name in path:
+            self._forwards_only[entry.name] = False  # The mail of a loop must be stored somewhere.
             # Users who keep a copy may forward to each other.
             if entry.is_account or any(target.is_self for target in direct_targets):
                 return

@@ -8,7 +8,7 @@ deletion searches every shard.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import NamedTuple, Self
 
 from mailraft.accounts import search
@@ -74,17 +74,16 @@ class AliasChange(NamedTuple):
 
 async def list_entries(client: AsyncClient) -> list[DirectoryEntry]:
     """Return all aliases and accounts, sorted by name. Raises MailraftError."""
-    page_size = limits.PAGE_SIZE_MAX
-    entries = [
-        DirectoryEntry.from_alias(alias) async for alias in client.list_aliases(page_size=page_size)
-    ]
-    entries += [
-        DirectoryEntry.from_account(account)
-        async for account in client.list_accounts(
-            page_size=page_size, consistency=Consistency.LINEARIZABLE
-        )
-    ]
-    return sorted(entries)
+    return sorted([each async for each in _iterate_entries(client)])
+
+
+async def _iterate_entries(client: AsyncClient) -> AsyncIterator[DirectoryEntry]:
+    async for alias in client.list_aliases(page_size=limits.PAGE_SIZE_MAX):
+        yield DirectoryEntry.from_alias(alias)
+    async for account in client.list_accounts(
+        page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
+    ):
+        yield DirectoryEntry.from_account(account)
 
 
 class AliasReferences:
@@ -115,7 +114,13 @@ class AliasReferences:
     @classmethod
     async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
         """Read all aliases and accounts. Raises MailraftError."""
-        return cls(client, await list_entries(client), domains)
+        entries, local = [], set(domains)
+        # Most accounts contribute only their domain, so a server need not hold them in memory.
+        async for each in _iterate_entries(client):
+            local.add(_domain(each))
+            if each.targets or each.predecessor_deleted_ms:
+                entries.append(each)
+        return cls(client, sorted(entries), local)
 
     @classmethod
     async def load_for_deletion(

@@ -8,6 +8,7 @@ from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import (
     DirectoryEntry,
     forwarding_targets,
+    keeps_copy,
     with_forwarding,
 )
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
@@ -29,6 +30,10 @@ class InvalidAliasError(ClusterError):
 
     exit_code = ExitCode.USAGE
     reason = "BAD_ALIAS"
+
+
+class AliasExpansionError(InvalidAliasError):
+    """An alias would form a loop, be nested too deeply or have too many recipients."""
 
 
 async def set_alias(
@@ -80,6 +85,13 @@ def build_entry(
     return entry
 
 
+def check_entry(entry: DirectoryEntry) -> None:
+    """Raise InvalidAliasError if the targets of an entry are malformed or exceed a limit."""
+    if entry.targets:
+        _check_syntax(entry.name, entry.targets)
+        _check_limits(entry)
+
+
 async def store_entry(client: AsyncClient, entry: DirectoryEntry) -> None:
     """Store the targets of an alias, or the forwarding addresses of an account."""
     if entry.is_account:
@@ -110,7 +122,10 @@ async def list_aliases(client: AsyncClient, target: str = "") -> list[tuple[str,
         async for alias in client.list_aliases(page_size=limits.PAGE_SIZE_MAX)
     ]
     aliases += [
-        (account.account_id, [account.account_id, *forwarding_targets(account)])
+        (
+            account.account_id,
+            [*[account.account_id] * keeps_copy(account), *forwarding_targets(account)],
+        )
         async for account in client.list_accounts(
             page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
         )
@@ -175,7 +190,7 @@ async def check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> No
     try:
         unresolved = await addresses.find_unresolved_targets(entry)
     except AliasLoopError as error:
-        raise InvalidAliasError(str(error), "change the targets, or add --force") from None
+        raise AliasExpansionError(str(error), "change the targets, or add --force") from None
     # Only gateways know all local domains, so a target in another domain counts as external.
     local_domains = {"", ascii_domain(MailAddress.parse(entry.name).domain)}
     unknown = [
@@ -190,5 +205,5 @@ async def check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> No
 
 async def _set_forwarding(client: AsyncClient, account_id: str, targets: Sequence[str]) -> None:
     account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
-    attributes = with_forwarding(account, targets)
+    attributes = with_forwarding(account, targets, keep_copy=True)
     await client.update_account(account_id, attributes=attributes, etag=account.etag)

@@ -1,4 +1,4 @@
-"""Lists, flushes and deletes queue entries, for `mailraft queue`."""
+"""Lists, flushes and deletes queue entries, for `mailraft queue` and the web pages."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from mailraft.accounts.queue.entries import (
     PREFIX,
     EntryRef,
     QueueEntry,
+    holds_only_copy,
     is_claimed,
     list_shards,
     now_ms,
@@ -39,6 +40,27 @@ class ListedEntry:
             entry = QueueEntry.decode(document.content)
         ref = EntryRef.from_due_document(due)
         return cls(ref, entry, document.etag, document.due_time_ms, is_claimed(document, now_ms()))
+
+    @property
+    def state(self) -> str:
+        """The word "active", "malformed", "deferred" or "waiting"."""
+        if self.is_active:
+            return "active"
+        if self.entry is None:
+            return "malformed"
+        return "deferred" if self.entry.attempts else "waiting"
+
+    @property
+    def recipients(self) -> list[str]:
+        """The envelope recipients of an outgoing message."""
+        attributes = self.entry.attributes if self.entry else {}
+        text = attributes.get("recipients", attributes.get("recipient", ""))
+        return [each for each in text.split("\n") if each]
+
+    @property
+    def holds_only_copy(self) -> bool:
+        """Whether the entry is a redirect of a message that the delivery did not store."""
+        return self.entry is not None and holds_only_copy(self.entry)
 
 
 async def list_entries(

@@ -20,6 +20,7 @@ from mailraft.v1 import document_pb2
 from mailraft.wire import limits
 
 PREFIX: Final = "queue/"
+SMTP_KIND: Final = "smtp"
 MOVE_KIND: Final = "move"  # Such an entry completes an IMAP MOVE between two accounts.
 CHUNK_BYTES: Final = limits.DOCUMENT_MAX_BYTES
 
@@ -98,6 +99,11 @@ class QueueEntry:
                 f"must be from 0 to {limits.DOCUMENTS_PER_CALL_MAX - 1}"
             )
         return entry
+
+
+def holds_only_copy(entry: QueueEntry) -> bool:
+    """Return whether an entry is a redirect of a message that the delivery did not store."""
+    return "return_path" in entry.attributes
 
 
 def is_claimed(document: document_pb2.Document, time_ms: int) -> bool:

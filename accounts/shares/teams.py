@@ -50,22 +50,31 @@ async def create_team(
     if team is None or names.TEAM_ATTRIBUTE not in team.attributes:
         await check_new_account(client, account_id)
         team, warnings = None, await NewNameCheck(client).check_account(account_id)
+    grantees = await resolve_members(client, account_id, members, policy)
+    if not dry_run:
+        team = team or await client.create_account(
+            account_id, max_bytes=max_bytes, attributes={names.TEAM_ATTRIBUTE: "true"}
+        )
+        await admit_members(client, account_id, team.incarnation, grantees)
+    return CreatedTeam([names.format_identifier(each) for each in grantees], warnings)
+
+
+async def resolve_members(
+    client: AsyncClient, account_id: str, members: Sequence[str], policy: SharingPolicy
+) -> list[common_pb2.Grantee]:
+    """Return the grantees for the members of a team that need not exist. Raises SharingError."""
     grantees = [await resolve_grantee(client, each, account_id, policy) for each in members]
     for each in grantees:
         if each.kind == common_pb2.GRANTEE_KIND_ANYONE:
             raise InvalidGrantError("a member is a user or a group", "use: mailraft share grant")
         await add_pointer(client, each, account_id, "", dry_run=True)
-    if not dry_run:
-        team = team or await client.create_account(
-            account_id, max_bytes=max_bytes, attributes={names.TEAM_ATTRIBUTE: "true"}
-        )
-        await _admit_members(client, account_id, team.incarnation, grantees)
-    return CreatedTeam([names.format_identifier(each) for each in grantees], warnings)
+    return grantees
 
 
-async def _admit_members(
+async def admit_members(
     client: AsyncClient, account_id: str, incarnation: str, members: Sequence[common_pb2.Grantee]
 ) -> None:
+    """Give members all rights in a team mailbox, and create the mailboxes of a new team."""
     team = client.for_incarnation(account_id, incarnation)
     # A team never logs in, which is when other accounts get these mailboxes.
     for role, name in () if await team.list_rights(account_id) else DEFAULT_MAILBOXES.items():

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Final
 
-from mailraft.accounts.queue.entries import CHUNK_BYTES, QueueEntry
+from mailraft.accounts.queue.entries import CHUNK_BYTES, SMTP_KIND, QueueEntry, holds_only_copy
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, DocumentChange, NewMessage
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
@@ -29,7 +29,7 @@ from mailraft.mime.encoded_words import encode_words
 from mailraft.wire import feature_levels
 from mailraft.wire.addresses import MailAddress
 
-KIND: Final = "smtp"
+KIND: Final = SMTP_KIND
 FAILURE_FIELD: Final = "X-Sieve-Redirect-Failed"
 NO_RELAY: Final = "no SMTP relay is configured (the gateway setting smtp_relay)"
 # Above this number, the redirects of a message share an entry, so that it is stored only once.
@@ -210,11 +210,6 @@ def list_recipients(entry: QueueEntry) -> list[str]:
     """Return the addresses to which an entry has not been sent yet."""
     text = entry.attributes.get("recipients", entry.attributes.get("recipient", ""))
     return [each for each in text.split("\n") if each]
-
-
-def holds_only_copy(entry: QueueEntry) -> bool:
-    """Return whether an entry is a redirect of a message that the delivery did not store."""
-    return "return_path" in entry.attributes
 
 
 async def _has_8bit_data(payload: SpooledMessage) -> bool:

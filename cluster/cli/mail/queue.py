@@ -97,7 +97,7 @@ async def delete_entries(
     if not ids and not account:
         raise SettingsError("no entry was selected", "give the ID of an entry, or --account")
     selected = await _select(session, ids, account)
-    if not force and (only_copies := [each for each in selected if _holds_only_copy(each)]):
+    if not force and (only_copies := [each for each in selected if each.holds_only_copy]):
         raise NotConfirmedError(
             f"nothing was deleted, because {only_copies[0].ref.entry_id} is the only copy of a "
             "redirected message",
@@ -117,12 +117,6 @@ async def _select(
     if missing := set(ids or ()) - {ref.entry_id for ref in found}:
         raise errors.NotFoundError(f"the queue has no entry {', '.join(sorted(missing))}")
     return sorted(found.values(), key=lambda each: each.entry.created_ms if each.entry else 0)
-
-
-def _holds_only_copy(listed: ListedEntry) -> bool:
-    from mailraft.gateway.outgoing.outbox import holds_only_copy
-
-    return listed.entry is not None and holds_only_copy(listed.entry)
 
 
 async def _apply(
@@ -154,21 +148,18 @@ def _format_cell(key: str, value: Any) -> object:
 def _to_document(listed: ListedEntry) -> dict[str, Any]:
     ref, entry = listed.ref, listed.entry
     attributes = entry.attributes if entry else {}
-    state = "malformed" if entry is None else "deferred" if entry.attempts else "waiting"
     return {
         "id": ref.entry_id,
         "account": ref.account_id,
         "kind": ref.kind,
         "action": attributes.get("action", ref.kind),
         "sender": attributes.get("sender", ""),
-        "recipient": attributes.get("recipients", attributes.get("recipient", "")).replace(
-            "\n", " "
-        ),
+        "recipient": " ".join(listed.recipients),
         "message_id": attributes.get("message_id", ""),
-        "only_copy": _holds_only_copy(listed),
+        "only_copy": listed.holds_only_copy,
         "size_bytes": entry.size_bytes if entry else 0,
         "queued_time_ms": entry.created_ms if entry else 0,
-        "state": "active" if listed.is_active else state,
+        "state": listed.state,
         "attempts": entry.attempts if entry else 0,
         "next_attempt_time_ms": 0 if listed.is_active else listed.due_ms,
         "last_error": entry.last_error if entry else "",

@@ -1,0 +1,117 @@
+"""Identifies the caller of a request, and decides which accounts the caller may use."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass, field, replace
+from typing import Self
+
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
+from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.administration.authority import AdminAuthority
+from mailraft.accounts.administration.errors import NotPermittedError, StateConflictError
+from mailraft.accounts.renaming.intents import read_account
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.client import AsyncClient, errors
+from mailraft.v1.account_pb2 import Account
+from mailraft.wire import limits
+from mailraft.wire.addresses import ascii_domain, fold, is_valid_domain
+from mailraft.wire.name_search import is_hidden
+
+
+@dataclass(frozen=True, slots=True)
+class AdminContext:
+    """The caller of one request, with the settings by which the gateways interpret names.
+
+    `lock_account` is the hidden account that stores the locks of all web processes. `user` is the
+    account with which the caller has logged in. `is_protected` returns whether the control of an
+    account would give the caller more authority, so that the caller must not change it.
+    """
+
+    client: AsyncClient
+    authority: AdminAuthority
+    _: KW_ONLY
+    lock_account: str
+    policy: SharingPolicy = field(default_factory=SharingPolicy)
+    delimiter: RecipientDelimiter = DEFAULT_DELIMITER
+    user: Account | None = None
+    is_protected: Callable[[Account], Awaitable[bool]] | None = None
+
+    def for_incarnation(self, account_id: str, incarnation: str) -> Self:
+        """Return a context in which any other account with this id counts as missing."""
+        try:
+            return replace(self, client=self.client.for_incarnation(account_id, incarnation))
+        except (ValueError, errors.BadFieldError):
+            raise _build_not_found_error(account_id) from None
+
+    def bind_client(self, account: Account) -> AsyncClient:
+        """Return a client that cannot change a later account with the same id."""
+        return self.client.for_incarnation(account.account_id, account.incarnation)
+
+    def create_resolver(self) -> AddressResolver:
+        """Return a resolver that interprets addresses as the gateways do."""
+        return AddressResolver(self.client, self.policy.domains, delimiter=self.delimiter)
+
+    def can_see(self, name: str) -> bool:
+        """Return whether the caller may know about an account or alias with this name."""
+        return (
+            is_storable(name, limits.ACCOUNT_ID_MAX_BYTES)
+            and self.authority.covers(name)
+            and not is_hidden(fold(name))
+        )
+
+    def select_domains(self, domain: str | None) -> tuple[str, ...] | None:
+        """Return the domains of a listing: those of the caller, or the requested one of them."""
+        if domain is None:
+            return self.authority.domains
+        is_allowed = is_valid_domain(domain) and self.authority.covers(f"@{domain}")
+        return (ascii_domain(domain),) if is_allowed else ()
+
+    async def find_account(self, name: str, *, allow_own: bool = False) -> Account:
+        """Return the account with this id in any spelling, without following aliases.
+
+        Raises the same AccountNotFoundError for a missing account and for that of another domain.
+        """
+        account = None
+        if allow_own and self.user is not None and name == self.user.account_id:
+            account = await read_account(self.bind_client(self.user), name)
+        elif self.can_see(name) and (account := await read_account(self.client, name)) is None:
+            entry = await self.create_resolver().find_name(name)
+            if entry is not None and entry.is_account and self.can_see(entry.name):
+                account = await read_account(self.client, entry.name)
+        if account is None:
+            raise _build_not_found_error(name)
+        return account
+
+    async def find_changeable_account(self, name: str, *, allow_own: bool = False) -> Account:
+        """Return an account like `find_account`, if the caller may change it now."""
+        account = await self.find_account(name, allow_own=allow_own)
+        is_own = allow_own and self.user is not None and name == self.user.account_id
+        if not is_own and self.is_protected is not None and await self.is_protected(account):
+            raise NotPermittedError(
+                f"{account.account_id} belongs to an admin, so only an admin of all domains can "
+                "change it"
+            )
+        # The other account of a rename can be in a domain that the caller does not manage.
+        if CopyMark.read(account) or (SourceMark.read(account) and not is_own):
+            raise StateConflictError(f"{account.account_id} is being renamed; try again later")
+        return account
+
+
+def is_storable(text: str, max_bytes: int) -> bool:
+    """Return whether a text has 1 to `max_bytes` bytes of valid UTF-8."""
+    try:
+        return 0 < len(text.encode()) <= max_bytes
+    except UnicodeEncodeError:
+        return False
+
+
+def check_etag(current: str, expected: str) -> None:
+    """Raise EtagMismatchError if the caller expects an etag other than the current one."""
+    if expected and expected != current:
+        raise errors.EtagMismatchError("the resource has changed since it was read")
+
+
+def _build_not_found_error(name: str) -> errors.AccountNotFoundError:
+    return errors.AccountNotFoundError(f"there is no account {name!r}")

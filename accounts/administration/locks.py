@@ -1,0 +1,68 @@
+"""Serializes a check and the write that depends on it, across all web processes.
+
+The names of a domain are spread over all shards, so no single write can enforce a limit on their
+number. A lock is an expiring document, so that the loss of its holder blocks nobody for long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import random
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.queue.entries import now_ms
+from mailraft.client import DeleteDocument, PutDocument, errors
+
+PREFIX: Final = "web/locks/"
+WAIT_MAX_S: Final = 10.0
+# The lease outlasts the work by a margin for clock skew and for a write that is still in flight.
+WORK_MAX_S: Final = 15.0
+LEASE_MS: Final = 30_000
+_PAUSE_MIN_S, _PAUSE_MAX_S = 0.02, 0.5
+
+
+@asynccontextmanager
+async def hold_locks(context: AdminContext, *keys: str) -> AsyncIterator[None]:
+    """Hold all of the locks, which are acquired atomically so that they cannot deadlock.
+
+    Raises OverloadedError if they stay in use, and DeadlineExceededError if the work is too slow.
+    """
+    names = sorted({PREFIX + hashlib.sha256(each.encode()).hexdigest() for each in keys})
+    etag, started_s = await _acquire(context, names)
+    may_still_commit = False
+    try:
+        async with asyncio.timeout(started_s + WORK_MAX_S - time.monotonic()):
+            yield
+    except TimeoutError:
+        may_still_commit = True
+        raise errors.DeadlineExceededError("the cluster did not confirm the change") from None
+    except (errors.CommitUnknownError, asyncio.CancelledError):
+        may_still_commit = True
+        raise
+    finally:
+        if not may_still_commit:
+            with suppress(errors.MailraftError):  # The lease expires by itself.
+                await context.client.write_documents(
+                    context.lock_account, [DeleteDocument(each, if_etag=etag) for each in names]
+                )
+
+
+async def _acquire(context: AdminContext, names: Sequence[str]) -> tuple[str, float]:
+    deadline_s, pause_s = time.monotonic() + WAIT_MAX_S, _PAUSE_MIN_S
+    while (started_s := time.monotonic()) < deadline_s:
+        expiry_ms = now_ms() + LEASE_MS
+        changes = [PutDocument(each, expire_time_ms=expiry_ms, if_absent=True) for each in names]
+        try:
+            return await context.client.write_documents(context.lock_account, changes), started_s
+        except errors.AccountNotFoundError:
+            with suppress(errors.AccountExistsError):
+                await context.client.create_account(context.lock_account)
+        except errors.EtagMismatchError:
+            pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+        await asyncio.sleep(random.uniform(0, pause_s))
+    raise errors.OverloadedError("another change is still in progress; try again in a moment")

@@ -1,0 +1,119 @@
+"""Decides whether a caller may give a name to a new account or alias."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+from mailraft.accounts import search
+from mailraft.accounts.addresses.delimiter import use_delimiter
+from mailraft.accounts.addresses.directory import DirectoryEntry
+from mailraft.accounts.addresses.rename_intents import DOMAIN_INTENT_USER
+from mailraft.accounts.administration.context import AdminContext, is_storable
+from mailraft.accounts.administration.errors import (
+    AuthorityLimitError,
+    InvalidValueError,
+    NameInUseError,
+    NotPermittedError,
+)
+from mailraft.accounts.administration.locks import hold_locks
+from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.shares.names import ANYONE
+from mailraft.wire import limits
+from mailraft.wire.addresses import MailAddress, fold, is_valid_domain
+
+# Postfix routes by "%" and "!", "/" separates mailboxes, and "$" marks groups and hidden accounts.
+_FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9.#&'*+=?^_`{}~\x80-\U0010ffff-]")
+_EXTENDED_NAMES_MAX: Final = 100
+
+
+def parse_new_name(context: AdminContext, text: str, *, is_alias: bool) -> str:
+    """Return the folded form of a new name, which needs no quoting in an address."""
+    field = _get_field(is_alias)
+    if problem := _find_problem(text, is_alias) or _find_problem(fold(text), is_alias):
+        raise InvalidValueError(problem, field)
+    if not context.can_see(name := fold(text)):
+        domains = ", ".join(context.authority.domains or ["none"])
+        raise NotPermittedError(f"the address must be in one of your domains: {domains}", field)
+    return name
+
+
+def _find_problem(name: str, is_alias: bool) -> str:
+    local_part, at, domain = name.partition("@")
+    if not name.isprintable():
+        return "the address must not contain line breaks or invisible characters"
+    if not is_storable(name, limits.ACCOUNT_ID_MAX_BYTES):
+        return f"the address must have 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes"
+    if at and (not is_valid_domain(domain) or domain.startswith("[")):
+        return f"{domain!r} is not a valid domain"
+    if not local_part:
+        return "" if is_alias else "the address needs a name before the @"
+    return _find_local_part_problem(local_part, has_domain=bool(at))
+
+
+def _find_local_part_problem(local_part: str, *, has_domain: bool) -> str:
+    if forbidden := _FORBIDDEN.search(local_part):
+        return f"the address must not contain the character {forbidden[0]!r}"
+    if local_part.startswith("-") or "" in local_part.split("."):
+        return "the name must not begin with a hyphen, and each dot needs a character on both sides"
+    if local_part == DOMAIN_INTENT_USER or (local_part == ANYONE and not has_domain):
+        return f"the name {local_part} is reserved"
+    return ""
+
+
+@asynccontextmanager
+async def reserve_name(
+    context: AdminContext, name: str, *, is_alias: bool
+) -> AsyncIterator[NewNameCheck]:
+    """Check that a name is unused and within the limits, and keep it so while it is stored.
+
+    The result provides the warnings. It knows only names that the caller may see.
+    """
+    authority = context.authority
+    limit = authority.max_aliases if is_alias else authority.max_accounts
+    kinds = (search.ALIAS,) if is_alias else (search.USER, search.TEAM)
+    counted = () if limit is None else authority.domains or ()
+    async with hold_locks(context, name, *(f"@{each}" for each in counted)):
+        if existing := await context.create_resolver().find_name(name):
+            kind = "an account" if existing.is_account else "an alias"
+            raise NameInUseError(f"{name} already exists as {kind}", _get_field(is_alias))
+        if limit is not None and await search.count_names(context.client, kinds, counted) >= limit:
+            noun = "aliases" if is_alias else "accounts"
+            raise AuthorityLimitError(f"your domains have reached their limit of {limit} {noun}")
+        displaced = await _find_displaced(context, MailAddress.parse(name))
+        for each in displaced:
+            if not context.can_see(each.name):
+                raise NameInUseError(
+                    f"{name} would take mail from a recipient that you do not manage",
+                    _get_field(is_alias),
+                )
+            if each.is_account:
+                await context.find_changeable_account(each.name)
+        with use_delimiter(context.delimiter):
+            yield NewNameCheck(context.client, displaced)
+
+
+async def _find_displaced(context: AdminContext, address: MailAddress) -> list[DirectoryEntry]:
+    """Return the accounts and aliases that would lose an address to a new name."""
+    directory = context.create_resolver().create_directory()
+    entry = await directory.find(address)
+    displaced = [] if entry is None else [entry._replace(extension="")]
+    if not (address.local_part and address.domain and directory.is_local(address.domain)):
+        return displaced
+    # With the delimiter "-", `anna@example.org` also takes precedence over `anna-maria`.
+    for character in context.delimiter.characters:
+        prefix, client, limit = address.local_part + character, context.client, _EXTENDED_NAMES_MAX
+        accounts = await search.search_accounts(client, prefix, domains=("",), limit=limit)
+        aliases = await search.search_aliases(client, prefix, domains=("",), limit=limit)
+        found = [
+            *map(DirectoryEntry.from_account, accounts.items),
+            *map(DirectoryEntry.from_alias, aliases.items),
+        ]
+        displaced += [each for each in found if fold(each.name).startswith(prefix)]
+    return displaced
+
+
+def _get_field(is_alias: bool) -> str:
+    return "name" if is_alias else "id"

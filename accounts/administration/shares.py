@@ -1,0 +1,204 @@
+"""Lists, grants and revokes the rights in the accounts of a caller's domains."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from mailraft.accounts.addresses.delimiter import use_delimiter
+from mailraft.accounts.administration.authority import NO_AUTHORITY, AdminAuthority
+from mailraft.accounts.administration.context import AdminContext, check_etag
+from mailraft.accounts.administration.errors import (
+    InvalidValueError,
+    NameInUseError,
+    StateConflictError,
+    attribute_errors,
+)
+from mailraft.accounts.administration.locks import hold_locks
+from mailraft.accounts.shares import grants, names, teams
+from mailraft.accounts.shares.grantees import filter_current
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.client import Consistency, errors
+from mailraft.client.paths import build_paths
+from mailraft.v1.account_pb2 import Account
+from mailraft.v1.common_pb2 import Grantee
+from mailraft.wire.addresses import fold
+from mailraft.wire.name_search import is_hidden
+
+
+class AccountShare(NamedTuple):
+    """The rights of one grantee in one mailbox, or in the whole account if `mailbox` is ""."""
+
+    id: str
+    mailbox: str
+    grantee: str
+    rights: str
+    send_as: bool
+    mailbox_id: str
+
+    @property
+    def etag(self) -> str:
+        """A value that changes with the rights."""
+        return _digest(*self)
+
+
+@dataclass(frozen=True, slots=True)
+class _AuthorityPolicy(SharingPolicy):
+    """A policy that also requires the grantee's account to be within the caller's authority.
+
+    It is applied after aliases have been followed, so an alias cannot lead out of the domains.
+    """
+
+    authority: AdminAuthority = NO_AUTHORITY
+
+    def allows(self, owner_id: str, grantee_id: str) -> bool:
+        return (
+            self.authority.covers(grantee_id)
+            and (names.is_group_account(grantee_id) or not is_hidden(grantee_id))
+            and SharingPolicy.allows(self, owner_id, grantee_id)
+        )
+
+
+def build_policy(context: AdminContext) -> SharingPolicy:
+    """Return the gateways' sharing policy, narrowed to the grantees that the caller manages."""
+    policy = context.policy
+    return _AuthorityPolicy(policy.domains, policy.allow_other_domains, context.authority)
+
+
+async def list_shares(context: AdminContext, owner_id: str) -> list[AccountShare]:
+    """Return the effective grants of an account, sorted by mailbox and grantee."""
+    return await _list(context, await context.find_account(owner_id, allow_own=True))
+
+
+async def get_share(context: AdminContext, owner_id: str, share_id: str) -> AccountShare:
+    """Return one grant of an account. Raises NotFoundError."""
+    for each in await list_shares(context, owner_id):
+        if each.id == share_id:
+            return each
+    raise errors.NotFoundError("the account has no such share")
+
+
+async def grant(
+    context: AdminContext,
+    owner_id: str,
+    grantee: str,
+    rights: str,
+    *,
+    mailbox: str | None = None,
+    send_as: bool = False,
+) -> AccountShare:
+    """Create a share of one mailbox or of the whole account.
+
+    Raises NameInUseError if the grantee already has other rights there.
+    """
+    letters = _parse_rights(rights, send_as)
+    async with _open_access_list(context, owner_id, "grantee") as (owner, acl):
+        mailbox_id = "" if mailbox is None else await _find_mailbox_id(context, owner, mailbox)
+        policy = build_policy(context)
+        found = await grants.resolve_grantee(context.client, grantee, owner.account_id, policy)
+        share_id = _compute_id(owner, mailbox_id, found)
+        for each in await _list(context, owner):
+            if each.id == share_id and (each.rights, each.send_as) != (letters, send_as):
+                raise NameInUseError(f"{each.grantee} already has the share {each.id}", "grantee")
+        found = await acl.change(mailbox_id, grantee, letters, send_as=send_as)
+        return await get_share(context, owner_id, _compute_id(owner, mailbox_id, found))
+
+
+async def update_share(
+    context: AdminContext,
+    owner_id: str,
+    share_id: str,
+    *,
+    rights: str | None = None,
+    send_as: bool | None = None,
+    etag: str = "",
+) -> AccountShare:
+    """Change the specified values of a share."""
+    async with _open_access_list(context, owner_id, "rights") as (_, acl):
+        share = await get_share(context, owner_id, share_id)
+        check_etag(share.etag, etag)
+        send_as = share.send_as if send_as is None else send_as
+        letters = _parse_rights(share.rights if rights is None else rights, send_as)
+        await acl.change(share.mailbox_id, share.grantee, letters, send_as=send_as)
+        return await get_share(context, owner_id, share_id)
+
+
+async def revoke(context: AdminContext, owner_id: str, share_id: str, *, etag: str = "") -> None:
+    """Remove one share, even if its grantee is in another domain."""
+    async with _open_access_list(context, owner_id, "") as (_, acl):
+        share = await get_share(context, owner_id, share_id)
+        check_etag(share.etag, etag)
+        await acl.change(share.mailbox_id, share.grantee, "")
+
+
+async def add_member(context: AdminContext, team_id: str, member: str) -> None:
+    """Give a user or a group all rights in a team mailbox, including send-as."""
+    async with _open_access_list(context, team_id, "members") as (team, _):
+        client, name = context.client, team.account_id
+        if names.TEAM_ATTRIBUTE not in team.attributes:
+            raise StateConflictError(f"{name} is not a team mailbox")
+        grantees = await teams.resolve_members(client, name, [member], build_policy(context))
+        await teams.admit_members(client, name, team.incarnation, grantees)
+
+
+async def remove_member(context: AdminContext, team_id: str, member: str) -> None:
+    """Remove all grants that a user or a group has in a team mailbox."""
+    async with _open_access_list(context, team_id, "members") as (_, acl):
+        await acl.revoke(member)
+
+
+@asynccontextmanager
+async def _open_access_list(
+    context: AdminContext, owner_id: str, field: str
+) -> AsyncIterator[tuple[Account, grants.AccessList]]:
+    owner, policy = await context.find_changeable_account(owner_id), build_policy(context)
+    acl = grants.AccessList(context.client, owner.account_id, owner.incarnation, policy)
+    async with hold_locks(context, fold(owner.account_id)):
+        with attribute_errors(field), use_delimiter(context.delimiter):
+            yield owner, acl
+
+
+async def _list(context: AdminContext, owner: Account) -> list[AccountShare]:
+    client, level = context.bind_client(owner), Consistency.LINEARIZABLE
+    stored, paths = await client.list_rights(owner.account_id, consistency=level), {"": ""}
+    if any(each.mailbox_id for each in stored):
+        paths |= build_paths(await client.list_mailboxes(owner.account_id, consistency=level))
+    shares = [
+        AccountShare(
+            _compute_id(owner, each.mailbox_id, each.grantee),
+            paths[each.mailbox_id],
+            names.format_identifier(each.grantee),
+            each.rights,
+            each.send_as,
+            each.mailbox_id,
+        )
+        for each in await filter_current(client, stored)
+        if each.mailbox_id in paths
+    ]
+    return sorted(shares, key=lambda each: (each.mailbox, each.grantee))
+
+
+async def _find_mailbox_id(context: AdminContext, owner: Account, path: str) -> str:
+    client, level = context.bind_client(owner), Consistency.LINEARIZABLE
+    try:
+        if path:  # An unset variable in a script must not share the whole account.
+            return (await client.find_mailbox(owner.account_id, path, consistency=level)).id
+    except (errors.MailboxNotFoundError, errors.BadFieldError):
+        pass  # The original message can name other mailboxes of the user.
+    raise InvalidValueError(f"the account has no mailbox {path!r}", "mailbox")
+
+
+def _parse_rights(rights: str, send_as: bool) -> str:
+    with attribute_errors("rights"):
+        return "" if send_as and not rights else grants.parse_rights(rights)
+
+
+def _compute_id(owner: Account, mailbox_id: str, grantee: Grantee) -> str:
+    return _digest(owner.incarnation, mailbox_id, *names.get_grantee_key(grantee))
+
+
+def _digest(*values: object) -> str:
+    return hashlib.sha256(ascii(values).encode()).hexdigest()[:24]
