@@ -119,7 +119,7 @@ compare-deps: $(VENV)
 	@echo "NATS is installed in .venv. Stop the services that Debian started: systemctl stop etcd ..."
 
 .PHONY: lint
-lint: $(VENV) mypytree ## check style, types, imports, API compatibility and generated files
+lint: $(VENV) mypytree ## check style, types, imports, API compatibility, generated files and the manual
 	@echo "== ruff check";           $(BIN)/ruff check --quiet $(PYTHON_PATHS)
 	@echo "== ruff format --check";  $(BIN)/ruff format --quiet --diff $(PYTHON_PATHS)
 	@echo "== import-linter";        $(BIN)/lint-imports --no-cache --no-logo > build/imports.txt || { cat build/imports.txt; exit 1; }
@@ -130,6 +130,7 @@ lint: $(VENV) mypytree ## check style, types, imports, API compatibility and gen
 	@echo "== generated stubs";      $(BIN)/python tools/protos.py check
 	@echo "== generated docs";       $(BIN)/python tools/gen_docs.py --check
 	@echo "== published figures";    $(BIN)/python -m bench.publish --check
+	@echo "== manual";               $(BIN)/python tools/check_manual.py
 	@echo "== private words";        $(BIN)/python tools/private_words.py
 	@echo "== tidy";                 $(PYTEST) --quiet tests/unit/project/test_tidy.py
 
@@ -154,6 +155,19 @@ docs: $(VENV)
 	@$(BIN)/python tools/gen_docs.py
 	@$(BIN)/python -m bench.publish --render
 
+# The site generator has thousands of files, so `make venv` leaves it out.
+.venv/.site-installed: $(VENV)
+	@mkdir -p build && $(BIN)/python tools/lock_entries.py --site > build/requirements-site.txt
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check \
+		--require-hashes --no-deps --only-binary :all: -r build/requirements-site.txt
+	@touch $@
+
+.PHONY: site
+site: .venv/.site-installed ## build the manual as a searchable site in build/site/html
+	@$(BIN)/python tools/check_manual.py
+	@$(BIN)/python tools/build_site.py
+	@echo "to read it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site/html"
+
 # Link the packages into the layout that they have when installed, for mypy and import-linter.
 .PHONY: mypytree
 mypytree: $(VENV)
@@ -164,7 +178,7 @@ mypytree: $(VENV)
 
 .PHONY: lock
 lock: $(VENV) ## update requirements.lock from pyproject.toml (UPGRADE=1 for newer versions)
-	@$(BIN)/uv pip compile pyproject.toml --all-extras --group build --group lock \
+	@$(BIN)/uv pip compile pyproject.toml --all-extras --group build --group lock --group site \
 		--universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 		--no-emit-find-links --custom-compile-command "make lock" \
 		$(if $(UPGRADE),--upgrade) --quiet --output-file requirements.lock

@@ -156,6 +156,10 @@ mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getm
 	@$(PYTEST) tests/compat/mail_clients -v -rs
 mail-programs: mail-clients
 
+.PHONY: site-search
+site-search: site ## search the manual's site in Chromium, and check that it uses no other host
+	@$(PYTEST) tests/compat/site
+
 .PHONY: setup
 setup: $(VENV) ## grow, shrink, renew and back up clusters from the bundles of `mailraft setup`
 	@$(PYTEST) tests/system/setup

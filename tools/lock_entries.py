@@ -2,8 +2,9 @@
 
 Usage:
     NAME...            the named packages, such as the build tools that `make venv` needs first
+    --site             the site generator, for `make site`
     --extras EXTRA...  everything that mailraft needs with these extras, for deploy/install.sh
-    --all              every package, for `make venv`
+    --all              every package except the site generator, for `make venv`
 
 The last two forms leave out bonsai, with a notice, on a machine that cannot compile it.
 """
@@ -25,6 +26,7 @@ PYPROJECT = ROOT / "pyproject.toml"
 _ENTRY = re.compile(
     r"^(?P<name>[\w.-]+)==(?:.*\\\n)*.*\n(?P<via>(?:    # .*\n)*)", re.MULTILINE | re.ASCII
 )
+SITE_PACKAGES = ["markdown", "pymdown-extensions", "zensical", "zensical-ui"]
 # bonsai, the LDAP client, has no wheel for Linux and is compiled against these headers.
 LDAP_HEADERS = ("Python.h", "ldap.h", "sasl/sasl.h")
 LDAP_NOTICE = (
@@ -35,11 +37,12 @@ LDAP_NOTICE = (
 
 def select_entries(lock: str, names: Iterable[str]) -> str:
     """Return the lock file entries of the named packages. Raise KeyError if one is not pinned."""
-    entries_by_name = {
-        match["name"].lower(): match[0].removesuffix(match["via"])
-        for match in _ENTRY.finditer(lock)
-    }
-    return "".join(entries_by_name[name] for name in names)
+    # A package has several entries if its version depends on that of Python.
+    entries_by_name: dict[str, list[str]] = {}
+    for match in _ENTRY.finditer(lock):
+        entry = match[0].removesuffix(match["via"])
+        entries_by_name.setdefault(match["name"].lower(), []).append(entry)
+    return "".join(entry for name in dict.fromkeys(names) for entry in entries_by_name[name])
 
 
 def find_required(lock: str, pyproject: str, extras: Iterable[str]) -> list[str]:
@@ -101,7 +104,10 @@ def main(arguments: list[str]) -> None:
     if arguments[:1] == ["--extras"]:
         names = drop_unbuildable(find_required(lock, PYPROJECT.read_text("utf-8"), arguments[1:]))
     elif arguments == ["--all"]:
-        names = drop_unbuildable([match["name"].lower() for match in _ENTRY.finditer(lock)])
+        pinned = [match["name"].lower() for match in _ENTRY.finditer(lock)]
+        names = drop_unbuildable([name for name in pinned if name not in SITE_PACKAGES])
+    elif arguments == ["--site"]:
+        names = SITE_PACKAGES
     print(select_entries(lock, names), end="")
 
 

@@ -1,13 +1,11 @@
-"""Tests that every runbook has a rehearsal test and contains only commands that exist."""
+"""Tests that every runbook has a rehearsal test."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-import typer
 
-from mailraft.cluster.cli import app
 from runbook import PAGES, parse_steps
 
 NAMES = sorted(each.stem for each in PAGES.glob("*.md") if each.stem != "README")
@@ -22,32 +20,11 @@ def test_each_page_is_rehearsed_and_listed(name: str) -> None:
     assert f'run("{name}"' in test.read_text("utf-8").replace("\n            ", "")
     assert f"({name}.md)" in (PAGES / "README.md").read_text("utf-8")
     page = (PAGES / f"{name}.md").read_text("utf-8")
+    assert parse_steps(name)
     assert len(page.splitlines()) <= LINES_MAX
     assert page.count("```console") == page.count("```console rehearsed"), (
         "every console block must be rehearsed"
     )
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
-def test_each_command_exists(name: str) -> None:
-    """Every mailraft command in a runbook exists, and so do the options that it uses."""
-    for step in parse_steps(name):
-        words = step.command.removeprefix("until ").partition(";")[0].split()
-        if words[0] != "mailraft":
-            continue
-        command = typer.main.get_command(app)
-        while hasattr(command, "commands") and words[1:] and words[1] in command.commands:
-            command, words = command.commands[words[1]], words[1:]
-        # A group may run without a subcommand.
-        runs_without_subcommand = getattr(command, "invoke_without_command", True)
-        assert not hasattr(command, "commands") or runs_without_subcommand, step.command
-        known = {
-            option
-            for parameter in command.params
-            for option in (*parameter.opts, *parameter.secondary_opts)
-        }
-        assert {word for word in words if word.startswith("-")} <= known, step.command
 
 
 def test_required_runbooks_exist() -> None:

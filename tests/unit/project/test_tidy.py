@@ -219,8 +219,8 @@ def test_listed_package_without_modules_is_reported() -> None:
 )
 def test_machine_specific_text_is_reported(text: str) -> None:
     """A home directory path or a package index URL is reported with its line number."""
-    (complaint,) = tidy.find_local_references({"docs/x.md": f"one\n{text}\n"})
-    assert complaint.startswith("docs/x.md:2:")
+    (complaint,) = tidy.find_local_references({"notes.md": f"one\n{text}\n"})
+    assert complaint.startswith("notes.md:2:")
 
 
 def test_unfinished_work_marker_is_reported() -> None:

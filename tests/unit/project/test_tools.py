@@ -1,3 +1,4 @@
+import re
 from importlib import metadata
 
 import pytest
@@ -71,12 +72,14 @@ def test_bonsai_is_left_out_where_it_cannot_be_compiled(
 def test_all_entries_of_the_lock_are_installed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`make venv` installs every line of the lock file, including its hashes and markers."""
+    """`make venv` and `make site` install every line of the lock file, with hashes and markers."""
     monkeypatch.setenv("CC", "true")
     lock_entries.main(["--all"])
+    lock_entries.main(["--site"])
     lines = lock_entries.LOCK.read_text("utf-8").splitlines()
     expected = [line for line in lines if not line.lstrip().startswith("#")]
-    assert capsys.readouterr().out.splitlines() == expected
+    entries = re.split(r"\n(?! )", capsys.readouterr().out.strip())
+    assert sorted(entries) == sorted(re.split(r"\n(?! )", "\n".join(expected)))
 
 
 def test_required_packages_are_selected() -> None:
