@@ -14,6 +14,7 @@ from aiohttp.http import HttpProcessingError
 from mailraft.client import AsyncClient
 from mailraft.gateway.listeners.sockets import start_server
 from mailraft.gateway.readiness import ReadinessProbe
+from mailraft.web.autoconfig import routes as autoconfig
 from mailraft.web.core import static
 from mailraft.web.core.connections import HttpConnections
 from mailraft.web.core.dispatch import WebDispatcher
@@ -25,6 +26,7 @@ from mailraft.web.login import password, second_factor
 PROBE_INTERVAL_S: Final = 5.0
 ROUTES: Final = WebRoutes(
     static.ROUTES,
+    autoconfig.ROUTES,
     password.ROUTES,
     second_factor.ROUTES,
 )
