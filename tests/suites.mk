@@ -152,7 +152,7 @@ go-example: $(VENV) ## build and run the Go example (needs the Debian packages t
 	@$(PYTEST) tests/compat/examples -k test_go
 
 .PHONY: mail-clients mail-programs
-mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail, Roundcube and sieve-connect
+mail-clients: $(VENV) ## use the gateway with mbsync, OfflineIMAP, NeoMutt, getmail, Roundcube, Thunderbird and sieve-connect
 	@$(PYTEST) tests/compat/mail_clients -v -rs
 mail-programs: mail-clients
 
@@ -169,7 +169,7 @@ hosts: $(VENV) ## follow docs/mail-server.md on Debian containers with systemd (
 	@$(PYTEST) tests/system/hosts --exitfirst -s -v
 
 .PHONY: rspamd
-rspamd: $(VENV) ## train a private rspamd by moving mail into and out of Junk
+rspamd: $(VENV) ## train a private rspamd, and sign and filter mail as in docs/dns.md (needs root)
 	@$(PYTEST) tests/compat/rspamd
 
 .PHONY: migration moving

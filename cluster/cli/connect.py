@@ -94,7 +94,7 @@ def resolve_connection(
     Raises ClusterError if no cluster or no certificates can be found.
     """
     fallbacks: list[str] = []
-    if not insecure and (managed := _find_setup_directory()) is not None:
+    if not insecure and (managed := find_setup_directory()) is not None:
         certs = certs or managed.certs
         if server is None:
             server, *fallbacks = _list_nodes(managed)
@@ -138,7 +138,7 @@ def find_recipient_delimiter() -> RecipientDelimiter:
     """
     source, characters = DELIMITER_VARIABLE, os.environ.get(DELIMITER_VARIABLE)
     try:
-        if characters is None and (managed := _find_setup_directory()) is not None:
+        if characters is None and (managed := find_setup_directory()) is not None:
             source = str(managed.description)
             tables = tomllib.loads(managed.description.read_text("utf-8-sig"))
             merged = {**tables.get("postfix", {}), **tables.get("gateway", {})}
@@ -153,7 +153,8 @@ def find_recipient_delimiter() -> RecipientDelimiter:
         ) from None
 
 
-def _find_setup_directory() -> SetupDirectory | None:
+def find_setup_directory() -> SetupDirectory | None:
+    """Return the directory of `mailraft setup` that describes the default cluster, if any."""
     if path := os.environ.get(CLUSTER_VARIABLE):
         return SetupDirectory(Path(path))
     # A command for a local cluster that is merely stopped must not reach the production cluster.

@@ -15,6 +15,7 @@ from mailraft.cluster.process.preflight import list_mail_certificates
 from mailraft.cluster.process.preflight.certificates import MAIL_RENEWAL_HINT
 from mailraft.cluster.process.process_metrics import read_expiry_times_s
 from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.gateway.common.tls import ServerCertificate
 from mailraft.wire.credentials import Credentials
 
@@ -72,6 +73,12 @@ def _check_mail_certificates(settings: GatewaySettings, is_local: bool) -> Itera
             f"no certificate covers this name, only {', '.join(all_names) or 'none at all'}",
             f"obtain a certificate for {settings.name} if mail clients connect to that name",
         )
+
+
+def is_name_covered(settings: TlsSettings, name: str) -> bool:
+    """Return whether one of a process's certificates for clients is valid for a host name."""
+    certificates = (ServerCertificate(*each) for each in list_mail_certificates(settings))
+    return any(_matches(pattern, name) for each in certificates for pattern in each.names)
 
 
 def _matches(pattern: str, name: str) -> bool:

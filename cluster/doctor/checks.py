@@ -12,6 +12,7 @@ from mailraft.cluster.doctor.disks import check_disks
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.health import check_cluster
 from mailraft.cluster.doctor.host import DiagnosedHost
+from mailraft.cluster.doctor.name_service import check_dns
 from mailraft.cluster.doctor.ports import check_ports
 from mailraft.cluster.doctor.postfix import check_postfix
 from mailraft.cluster.doctor.processes import check_processes
@@ -37,6 +38,7 @@ CHECKS: Mapping[str, Check] = {
     "cold": check_cold_storage,
     "postfix": check_postfix,
     "delivery": check_delivery,
+    "dns": check_dns,
 }
 
 

@@ -92,6 +92,7 @@ class DiagnosedHost:
     postfix_directory: Path | None
     processes: list[Process[ProcessSettings]] = field(default_factory=list)
     load_errors: dict[ProcessFile, SettingsError] = field(default_factory=dict)
+    name_server: tuple[str, int] | None = None  # This replaces the resolver of the host.
 
     def select(self, kind: type[OtherT]) -> list[Process[OtherT]]:
         """Return the processes of one kind."""

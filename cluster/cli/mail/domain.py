@@ -1,4 +1,4 @@
-"""The `mailraft domain` commands, which list and rename mail domains."""
+"""The `mailraft domain` commands, which list and rename mail domains, and print their records."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail import renaming
+from mailraft.cluster.cli.mail import domain_dns, renaming
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.common.progress import show_progress
 from mailraft.wire.name_search import is_internal_account
 
-app = typer.Typer(help="Domains: list, rename.", no_args_is_help=True, rich_markup_mode=None)
+app = typer.Typer(help="Domains: list, rename, dns.", no_args_is_help=True, rich_markup_mode=None)
 
 
 @app.command("list")
@@ -110,3 +110,6 @@ async def rename(
     )
     if dry_run:
         session.print_table(("BEFORE", "AFTER"), [*(result.accounts | result.aliases).items()])
+
+
+app.command()(domain_dns.dns)

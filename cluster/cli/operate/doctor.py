@@ -47,6 +47,12 @@ def doctor(
     skip: Annotated[
         list[str], typer.Option(metavar="CHECK", help="Omit this check; may be repeated.")
     ] = [],  # noqa: B006  # as above
+    name_server: Annotated[
+        str | None,
+        typer.Option(
+            metavar="IP[:PORT]", help="Resolver for the DNS check, instead of the host's."
+        ),
+    ] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Omit the test delivery, so that nothing is written.")
     ] = False,
@@ -55,14 +61,16 @@ def doctor(
     """Check this host, and say how to fix each failure.
 
     The checks are settings, certificates, clock, disks, units, ports, cluster, processes, services,
-    postfix and delivery. The last one sends a message through Postfix to a temporary account, reads
-    it over IMAP, and deletes the account. On an installed host, run the command as root. The exit
-    status is 1 if a check has failed, and 0 if there are at most warnings.
+    cold, postfix, delivery and dns. The delivery check sends a message through Postfix to a
+    temporary account, reads it over IMAP, and deletes the account. On an installed host, run the
+    command as root. The exit status is 1 if a check has failed, and 0 if there are at most
+    warnings.
 
     Example: mailraft doctor
 
     Example: mailraft doctor --only certificates --only disks
     """
+    from mailraft.cluster.dns.lookup import parse_name_server
     from mailraft.cluster.doctor.checks import run_check, select_checks
     from mailraft.cluster.doctor.host import discover_host
 
@@ -70,7 +78,9 @@ def doctor(
     counts: Counter[Status] = Counter()
     with report_errors(output):
         names = select_checks(only, [*skip, "delivery"] if dry_run else skip)
+        resolver = None if name_server is None else parse_name_server(name_server)
         host = discover_host(directory or _choose_directory(), user, postfix_directory)
+        host.name_server = resolver
         for name in names:
             for finding in run_check(name, host):
                 counts[finding.status] += 1

@@ -39,6 +39,7 @@ READ_ONLY = {
         "index status",
     ),
     *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list", "domain list"),
+    "domain dns",
     *("who", "backup list-keys", "cold check", "cold status", "check packs"),
 }
 # These spellings mean the same as an option that other commands have, so no command may offer them.

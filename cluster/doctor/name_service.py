@@ -1,0 +1,84 @@
+"""Checks the DNS records of the domains for which this host's gateway receives mail."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.cluster.dns.lookup import DnsLookup, DnsLookupError
+from mailraft.cluster.dns.records import PublicServer, build_endpoints, list_records, parse_dns_name
+from mailraft.cluster.doctor.certificates import is_name_covered
+from mailraft.cluster.doctor.domain_records import LOOKUP_ADVICE, RecordChecker
+from mailraft.cluster.doctor.findings import Finding
+from mailraft.cluster.doctor.host import DiagnosedHost
+from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process.settings import GatewaySettings, WebSettings
+from mailraft.cluster.process.settings.fields import is_local_listener
+
+# The public DNS has no usable records for these names (RFC 2606, RFC 6762, RFC 8375).
+_RESERVED = re.compile(
+    r"(.*\.)?(example\.(com|net|org)|example|test|invalid|localhost|local|internal|home\.arpa)\.?",
+    re.IGNORECASE,
+)
+
+
+def check_dns(host: DiagnosedHost) -> Iterator[Finding]:
+    gateway = next((p.settings for p in host.select(GatewaySettings) if p.settings.domains), None)
+    if gateway is None or (host.is_local_cluster and not host.name_server):
+        yield Finding.skipped("DNS", "no gateway on this host has public mail domains")
+        return
+    web = next((each.settings for each in host.select(WebSettings)), None)
+    lookup = None
+    for domain in gateway.domains:
+        if _RESERVED.fullmatch(domain) and not host.name_server:
+            yield Finding.skipped(domain, "a reserved domain is checked only with --name-server")
+            continue
+        try:
+            lookup = lookup or DnsLookup(host.name_server)
+            yield from _check_domain(lookup, domain, gateway, web)
+        except SettingsError as error:
+            advice = "use public names in the gateway's settings `name` and `domains`"
+            yield Finding.skipped(domain, error.message, advice)
+        except DnsLookupError as error:
+            yield Finding.warning(domain, f"the check has stopped, because {error}", LOOKUP_ADVICE)
+            return
+
+
+def _check_domain(
+    lookup: DnsLookup, domain: str, gateway: GatewaySettings, web: WebSettings | None
+) -> Iterator[Finding]:
+    server = _describe_server(gateway, web)
+    checker = RecordChecker(lookup, server.hostname)
+    for record in list_records(domain, server):
+        yield checker.check(record)
+        # The certificate of a reverse proxy is unknown here.
+        has_own_tls = web is not None and web.tls_certificate and not web.trusted_proxies
+        if record.type == "CNAME" and web and has_own_tls and not is_name_covered(web, record.name):
+            yield Finding.warning(
+                record.name,
+                "no certificate of the web process covers this name, which Thunderbird uses",
+                f"obtain a certificate that also covers {record.name}",
+            )
+
+
+def _describe_server(gateway: GatewaySettings, web: WebSettings | None) -> PublicServer:
+    hostname = parse_dns_name(gateway.name)
+    if web is not None and web.mail_endpoints:
+        return PublicServer(hostname, web.endpoints, web.url)
+    listeners = {
+        "imaps": gateway.imaps_address,
+        "imap": gateway.imap_address,
+        "pop3s": gateway.pop3s_address,
+        "pop3": gateway.pop3_address,
+        "sieve": gateway.managesieve_address,
+    }
+    # Clients reach a local listener through a proxy, which serves the standard port.
+    ports = {
+        service: None if is_local_listener(address) else split_address(address)[1]
+        for service, address in listeners.items()
+        if address
+    }
+    if gateway.postfix_sasl_address:
+        ports["submission"] = None
+    return PublicServer(hostname, build_endpoints(hostname, ports))
