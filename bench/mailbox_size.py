@@ -32,7 +32,7 @@ from mailraft.node.common.interfaces import (
     View,
     replica_id,
 )
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import message_pb2
@@ -63,7 +63,7 @@ class BenchShard:
 
     def __init__(self, directory: Path) -> None:
         self._machine = MailStateMachine()
-        self._store = Store.open(directory, cluster_id="bench", node=1)
+        self._store = NodeStore.open(directory, cluster_id="bench", node=1)
         self._configuration = Configuration(1, (replica_id(1, 1),))
         self._store.create_group(GROUP, replica_id(1, 1), self._configuration)
         self._index = self._store.applied(GROUP)[0]

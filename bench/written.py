@@ -31,7 +31,7 @@ from mailraft.node.common.interfaces import (
     replica_id,
 )
 from mailraft.node.engine.disk_space import GARBAGE_RATIO
-from mailraft.node.engine.store import INITIAL_INDEX, Store
+from mailraft.node.engine.store import INITIAL_INDEX, NodeStore
 
 GIB: Final = 1 << 30
 GROUPS: Final = 8
@@ -62,7 +62,7 @@ def _written_bytes() -> int:
 class _MessageWriter:
     """Writes messages to the Raft groups of a store in rotation."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: NodeStore) -> None:
         self._store, self._random = store, random.Random(7)
         self._noise = os.urandom(16 * MIB)
         self._members = Configuration(1, (replica_id(1, 1),))
@@ -110,7 +110,7 @@ class _MessageWriter:
         self._store.write([CompactLog(group, LogBase(index, 1, self._members))])
 
 
-def _wait_for_compaction(store: Store) -> None:
+def _wait_for_compaction(store: NodeStore) -> None:
     """Wait until RocksDB has no running or pending compactions."""
     names = ("rocksdb.num-running-compactions", "rocksdb.compaction-pending")
     deadline_s = time.monotonic() + SETTLE_DEADLINE_S
@@ -120,7 +120,7 @@ def _wait_for_compaction(store: Store) -> None:
         time.sleep(0.1)
 
 
-def _collect(store: Store) -> None:
+def _collect(store: NodeStore) -> None:
     while store.collect_garbage(GARBAGE_RATIO):
         pass
 
@@ -129,14 +129,14 @@ def _measure(directory: Path, sizes: Sequence[int]) -> Iterator[WriteCounts]:
     """Measure each size on a new store, because the measurement deletes messages."""
     for size in sizes:
         with tempfile.TemporaryDirectory(dir=directory) as name:
-            store = Store.open(Path(name) / "node", cluster_id="bench", node=1)
+            store = NodeStore.open(Path(name) / "node", cluster_id="bench", node=1)
             try:
                 yield _fill(store, size)
             finally:
                 store.close()
 
 
-def _fill(store: Store, size: int) -> WriteCounts:
+def _fill(store: NodeStore, size: int) -> WriteCounts:
     messages, before = _MessageWriter(store), _written_bytes()
     for reached in range(COLLECT_EVERY_BYTES, size + 1, COLLECT_EVERY_BYTES):
         messages.add(reached)

@@ -24,7 +24,7 @@ from bench.micro.node_layers import (
     new_store,
     proposals,
 )
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.native.library import core
 
 
@@ -69,7 +69,7 @@ async def layers() -> AsyncIterator[dict[str, Layer]]:
         by_name["rpc, 1 a call"] = await stack.enter_async_context(rpc(1))
         by_name[f"rpc, {BATCH} a call"] = await stack.enter_async_context(rpc(BATCH))
 
-        def store() -> Store:
+        def store() -> NodeStore:
             opened = new_store(directory / str(len(by_name)))
             stack.callback(opened.close)
             return opened

@@ -22,7 +22,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import AppliedUpTo, Event, FrameReceived, PeerUp, Propose
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.replica.proposals import CommitResult
 from mailraft.node.replica.shard import Leadership
@@ -132,7 +132,7 @@ async def proposals() -> list[list[Proposal]]:
 class ApplyLayer:
     """Measures how the state machine computes the effects of a log entry."""
 
-    def __init__(self, store: Store, batches: Sequence[Sequence[Proposal]]) -> None:
+    def __init__(self, store: NodeStore, batches: Sequence[Sequence[Proposal]]) -> None:
         self._store, self._machine = store, MailStateMachine()
         self._view = store.view(GROUP)
         self._batches = itertools.cycle(batches)
@@ -162,7 +162,7 @@ class ApplyLayer:
 class EngineLayer:
     """Measures writing and flushing a log entry with its bodies, and writing its effects."""
 
-    def __init__(self, store: Store, batches: Sequence[Sequence[Proposal]]) -> None:
+    def __init__(self, store: NodeStore, batches: Sequence[Sequence[Proposal]]) -> None:
         self._store = store
         apply = ApplyLayer(store, batches)
         self._index = apply._index
@@ -198,13 +198,13 @@ def create_accounts() -> list[Proposal]:
     ]
 
 
-def _last(store: Store) -> int:
+def _last(store: NodeStore) -> int:
     return store.load(GROUP).last_index
 
 
-def new_store(directory: Path, node: int = 1) -> Store:
+def new_store(directory: Path, node: int = 1) -> NodeStore:
     """Open a store that contains one new Raft group with three voters."""
-    store = Store.open(directory / f"n{node}", cluster_id="bench", node=node)
+    store = NodeStore.open(directory / f"n{node}", cluster_id="bench", node=node)
     voters = tuple(replica_id(each, 1) for each in NODES)
     store.create_group(GROUP, replica_id(node, 1), Configuration(1, voters))
     return store

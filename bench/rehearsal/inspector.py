@@ -12,7 +12,7 @@ from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc
 from mailraft.node.common.interfaces import META_GROUP
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.v1 import cluster_pb2, job_pb2
 from mailraft.wire.credentials import open_channel
 
@@ -106,7 +106,7 @@ class ClusterInspector:
     def on_disk(self, node: int) -> list[str]:
         """Return the replicas in the data directory of a stopped node."""
         cluster_id = self._cluster.map.cluster_id
-        store = Store.open(self._cluster.data_folder(node), cluster_id=cluster_id, node=node)
+        store = NodeStore.open(self._cluster.data_folder(node), cluster_id=cluster_id, node=node)
         try:
             return [f"s{group}" for group, _ in store.groups()]
         finally:

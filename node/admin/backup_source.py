@@ -21,7 +21,7 @@ from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys
 from mailraft.node.engine.snapshot import BODY_FAMILY, PACK_ROWS, SnapshotPack
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.cold import rows
 from mailraft.objects.encryption import UnknownKeyError
 from mailraft.objects.s3 import BucketError
@@ -40,7 +40,7 @@ class BackupSource:
 
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         group: GroupId,
         bodies_above: int,
         cold: ColdAccess,

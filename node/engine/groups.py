@@ -24,7 +24,7 @@ class GroupState:
     last_index: int
     applied: AppliedPosition
     marks: tuple[AppliedPosition, ...] = ()
-    keeps_bodies: bool = False  # See Store.keep_bodies.
+    keeps_bodies: bool = False  # See NodeStore.keep_bodies.
 
     @property
     def state_prefix(self) -> bytes:

@@ -59,8 +59,8 @@ WATERMARK_FILE: Final = "watermark"
 COPY_DIRECTORY: Final = "db-copy"
 
 
-class Store:
-    """The open data directory of one node. Create an instance with `Store.open`."""
+class NodeStore:
+    """The open data directory of one node. Create an instance with `NodeStore.open`."""
 
     def __init__(self, backend: Backend, watermark: Watermark) -> None:
         self._backend = backend
@@ -639,3 +639,6 @@ class Store:
             "so its replicas must not vote. Move the data directory away and let the node "
             "be rebuilt from its peers"
         )
+
+
+Store = NodeStore  # Releases up to 0.5.0 used this name.

@@ -17,7 +17,7 @@ from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.internal.v1 import recovery_service_pb2_grpc
 from mailraft.node.common.interfaces import ClusterView, Entry, GroupId, get_node_number, is_witness
 from mailraft.node.consensus.messages import entries_from_wire, entry_to_wire
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.wire import errors
 from mailraft.wire.credentials import AnyCredentials, open_channel
 
@@ -46,14 +46,14 @@ class WitnessTail:
             )
 
 
-def get_term(store: Store, group: GroupId, index: int) -> int | None:
+def get_term(store: NodeStore, group: GroupId, index: int) -> int | None:
     """Return the term at an index of a stored log or at its base, or None if it is outside."""
     base = store.load(group).base
     return base.term if index == base.index else store.log(group).term(index)
 
 
 async def read_local_log(
-    store: Store, request: pb.ReadWitnessLogRequest
+    store: NodeStore, request: pb.ReadWitnessLogRequest
 ) -> AsyncIterator[pb.ReadWitnessLogResponse]:
     """Yield the responses to ReadWitnessLog. Raises MailraftError or LogCorruptError."""
     group, span = request.group, request.span

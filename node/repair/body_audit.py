@@ -24,7 +24,7 @@ from mailraft.node.common.interfaces import GroupId
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, UnknownGroupError
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair.pack_scrub import PackScrub
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
@@ -51,7 +51,7 @@ class TooManySuspectsError(Exception):
 class BodyAudit:
     """One audit of the message bodies of one replica, as they are when the object is created."""
 
-    def __init__(self, store: Store, group: GroupId) -> None:
+    def __init__(self, store: NodeStore, group: GroupId) -> None:
         self._view = view = store.view(group)  # Holding the view keeps its generation on disk.
         self.report = audit_service_pb2.AuditBodiesResponse(applied_index=store.applied(group)[0])
         self._counted = view.scan(keys.blob(0, 0), keys.request_bucket(0))
@@ -139,7 +139,7 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
 
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         scrub: Scrub,
         repairs: RepairManager,
         lag_ms: Callable[[], float],

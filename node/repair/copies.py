@@ -19,7 +19,7 @@ from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import GroupId, ReplicaId
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.files.quarantine import RetainedStore
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair import copy_reader
 
 log = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ class KeptCopies:
             async for frame in read:
                 yield frame
 
-    def keep(self, store: Store, group: GroupId, reason: str) -> str:
+    def keep(self, store: NodeStore, group: GroupId, reason: str) -> str:
         """Keep a copy of the store before a group's replica is discarded, and return its name.
 
         The newest copy is reused if this process made it and the replica has not changed since.
@@ -166,7 +166,7 @@ class KeptCopies:
         return copies
 
 
-def _position(store: Store, group: GroupId) -> _Position:
+def _position(store: NodeStore, group: GroupId) -> _Position:
     """Return a replica's id, last log index and applied index, which identify its contents."""
     replica = dict(store.groups())[group]
     return replica, store.log_range(group)[1], store.applied(group)[0]

@@ -16,7 +16,7 @@ from mailraft.node.common.interfaces import ClusterView, Configuration
 from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostWritesError
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
-from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE, Store
+from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE, NodeStore
 
 log = logging.getLogger(__name__)
 
@@ -24,19 +24,19 @@ SCRUB_FILE = "scrub.json"
 _STORE_ENTRIES = (WATERMARK_FILE, SCRUB_FILE, DATABASE_DIRECTORY)
 
 
-def open_store(directory: Path, view: ClusterView, options: StoreOptions) -> Store:
+def open_store(directory: Path, view: ClusterView, options: StoreOptions) -> NodeStore:
     """Open a node's store.
 
     If it is damaged and peers have its data, quarantine it first.
 
-    Raises the same errors as `Store.open`. The error of a damaged store is raised if no peers have
-    its data, or if another store is already in quarantine.
+    Raises the same errors as `NodeStore.open`. The error of a damaged store is raised if no peers
+    have its data, or if another store is already in quarantine.
     """
     quarantine.clean_up(directory)
     reason, damage = quarantine.read_damage_marker(directory), None
     if reason is None:
         try:
-            return Store.open(
+            return NodeStore.open(
                 directory, cluster_id=view.cluster_id, node=view.node, options=options
             )
         except (CorruptionError, LostWritesError) as error:
@@ -53,7 +53,7 @@ def open_store(directory: Path, view: ClusterView, options: StoreOptions) -> Sto
         reason,
         directory / quarantine.QUARANTINE_DIRECTORY,
     )
-    return Store.open(directory, cluster_id=view.cluster_id, node=view.node, options=options)
+    return NodeStore.open(directory, cluster_id=view.cluster_id, node=view.node, options=options)
 
 
 def has_peers(view: ClusterView) -> bool:

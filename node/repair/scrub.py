@@ -32,7 +32,7 @@ from mailraft.node.engine.files.scrub_files import (
     FileCheck,
     list_files,
 )
-from mailraft.node.engine.store import DATABASE_DIRECTORY, Store
+from mailraft.node.engine.store import DATABASE_DIRECTORY, NodeStore
 from mailraft.node.repair.rebuild import SCRUB_FILE
 from mailraft.node.repair.scrub_progress import ScrubPosition, load, load_position, save
 from mailraft.wire import bodies
@@ -65,7 +65,7 @@ class Scrub:
     def __init__(
         self,
         directory: Path,
-        store: Store,
+        store: NodeStore,
         *,
         bytes_per_s: int | None,
         lag_ms: Callable[[], float],

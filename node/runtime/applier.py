@@ -27,7 +27,7 @@ from mailraft.node.common.interfaces import (
     StateMachine,
     View,
 )
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.replica.commands import count_entry_messages
 from mailraft.node.replica.proposals import ENTRY_MESSAGES_MAX
 from mailraft.node.replica.shard import Replica
@@ -56,7 +56,7 @@ class Applier:
 
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         traces: EntryTraces,
         now: Callable[[], float],
         wake: Callable[[], None],

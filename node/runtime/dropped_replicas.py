@@ -14,7 +14,7 @@ import time
 
 from mailraft.node.common.timer import Sleep
 from mailraft.node.engine.errors import CorruptionError, DiskError
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ POLL_S, RETRY_S = 10.0, 60.0
 GARBAGE_RATIO_AFTER_REMOVAL = 0.05
 
 
-async def reclaim_dropped_replicas(store: Store, sleep: Sleep) -> None:
+async def reclaim_dropped_replicas(store: NodeStore, sleep: Sleep) -> None:
     """Reclaim disk space whenever the data of a replica was deleted. Runs until cancelled."""
     is_complete, next_collection_s = True, 0.0
     while True:
@@ -41,7 +41,7 @@ async def reclaim_dropped_replicas(store: Store, sleep: Sleep) -> None:
             log.warning("cannot reclaim the disk space of removed replicas now: %s", error)
 
 
-async def reclaim_once(store: Store) -> bool:
+async def reclaim_once(store: NodeStore) -> bool:
     """Reclaim the disk space of all deleted generations, and return whether that succeeded.
 
     Garbage collection pauses while a checkpoint shares the files or the disk lacks working space.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from mailraft.node.common import failpoints
 from mailraft.node.common.metrics import NodeMetrics
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.runtime.disk_thread import DiskThread
 
 # The longest time that flushed writes may remain uncovered by the watermark (docs/guarantees.md).
@@ -27,7 +27,7 @@ class Flusher:
 
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         metrics: NodeMetrics,
         now: Callable[[], float],
         on_finished: Callable[[], None],

@@ -43,7 +43,7 @@ from mailraft.node.consensus.messages import (
     WatchersChanged,
 )
 from mailraft.node.consensus.settings import RaftSettings
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.applier import Applier
 from mailraft.node.runtime.entry_traces import EntryTraces
@@ -78,7 +78,7 @@ class Runtime:
 
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         host: RaftHost,
         settings: RaftSettings,
         metrics: NodeMetrics,

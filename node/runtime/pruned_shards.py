@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from mailraft.internal.v1 import record_pb2, split_pb2
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 
@@ -19,7 +19,7 @@ from mailraft.node.replica.shard import Replica
 class PruningMonitor:
     """Marks each replica for dropped_replicas.py once, when its foreign bodies are all deleted."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: NodeStore) -> None:
         self._store = store
         self._finished: dict[GroupId, int] = {}  # The index of the last split that needs no work.
         self._pending: dict[GroupId, int] = {}  # The shard's clock after its pruning, or 0.

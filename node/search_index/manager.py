@@ -26,7 +26,7 @@ from mailraft.node.common.interfaces import Delete, Effect, GroupId, Put, View
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.queries import queries
@@ -94,7 +94,7 @@ class SearchIndex:
     def __init__(
         self,
         data_dir: Path,
-        store: Store,
+        store: NodeStore,
         replicas: Callable[[], Iterable[Replica]],
         metrics: NodeMetrics,
         *,

@@ -20,12 +20,12 @@ from mailraft.node.engine.errors import (
     StoreClosedError,
 )
 from mailraft.node.engine.records import ReplicaMetadata, StoreIdentity
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 CAPACITY_BYTES = 1 << 40
 
 
-class SimDisk(Store):
+class SimDisk(NodeStore):
     """A synchronous in-memory Store that keeps only its durable data across `crash`."""
 
     def __init__(self, *, cluster_id: str = "sim", node: int = 1) -> None:
@@ -44,7 +44,7 @@ class SimDisk(Store):
         return self._memory.unflushed_bytes
 
     def flush(self, upto: int | None = None) -> int:
-        """Flush like `Store.flush`, but only up to the sequence number `upto` if it is given.
+        """Flush like `NodeStore.flush`, but only up to the sequence number `upto` if it is given.
 
         To simulate a slow flush, read `sequence` when it starts and call this method when it ends.
         """
@@ -63,7 +63,7 @@ class SimDisk(Store):
         """
         crashed, self._memory = self._memory, self._memory.after_crash(survive_bytes)
         crashed.close()
-        Store.__init__(self, self._memory, self._watermark)
+        NodeStore.__init__(self, self._memory, self._watermark)
         self.claim(self._identity, location=f"disk of node {self._identity.node}")
 
     def holds_durably(self, group: int, index: int, term: int) -> bool:

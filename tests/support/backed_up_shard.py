@@ -29,7 +29,7 @@ from mailraft.node.consensus import forcing
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine.records import decode_configuration_entry
 from mailraft.node.engine.snapshot import decode_pack
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.v1 import cluster_pb2
@@ -45,7 +45,7 @@ class BackedUpShard:
     """A single replica that can be backed up. Times are milliseconds since START_MS."""
 
     def __init__(self, directory: Path) -> None:
-        self.engine = Store.open(directory, cluster_id=CLUSTER, node=1)
+        self.engine = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
         self.engine.create_group(GROUP, 1 << 32, Configuration(1, (1 << 32,)))
         self.engine.write([SaveHardState(GROUP, HardState(1, 1 << 32))])
         self._machine = MailStateMachine()

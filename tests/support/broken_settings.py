@@ -11,7 +11,7 @@ from typing import Any
 
 from doctor_host import InstalledHost
 from mailraft.cluster.control.topology import mapfile
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.wire.server.access import Role
 
 
@@ -43,7 +43,7 @@ class BrokenSetting:
 def _create_store(cluster_id: str | None, node: int) -> Callable[[InstalledHost], None]:
     def create(host: InstalledHost) -> None:
         own = mapfile.load(host.directory / "map.json").cluster_id
-        Store.open(host.root / "node-1", cluster_id=cluster_id or own, node=node).close()
+        NodeStore.open(host.root / "node-1", cluster_id=cluster_id or own, node=node).close()
 
     return create
 

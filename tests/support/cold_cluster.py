@@ -30,7 +30,7 @@ from mailraft.node.cold.shard import ColdShard
 from mailraft.node.common.interfaces import WITNESS_BIT
 from mailraft.node.engine import keys
 from mailraft.node.engine.disk_space import DiskReserve
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
@@ -161,7 +161,7 @@ class ColdCluster:
         """The leader's record of the shard, with the totals of its cold bodies and packs."""
         return rows.read_shard(self.replica.view) or cold_pb2.ColdShardRecord()
 
-    def store(self, number: int = 0) -> Store:
+    def store(self, number: int = 0) -> NodeStore:
         """Return the store of a node, by default that of the leader."""
         return (self.running[number] if number else self.node)._store
 

@@ -18,7 +18,7 @@ from mailraft.node.common.interfaces import (
     replica_id,
 )
 from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 GROUP, OTHER = 7, 8
 REPLICA = replica_id(1, 1)
@@ -32,9 +32,9 @@ class StoreMachine(Protocol):
     """A test host with a store that can be restarted."""
 
     @property
-    def store(self) -> Store: ...
+    def store(self) -> NodeStore: ...
 
-    def restart(self) -> Store: ...
+    def restart(self) -> NodeStore: ...
 
     def overwrite(self, family: str, key: bytes, value: bytes | None) -> None:
         """Overwrite a stored row, or delete it if `value` is None, bypassing the engine."""
@@ -47,10 +47,10 @@ class RocksMachine:
         self.path = path
         self.store = self._open()
 
-    def _open(self) -> Store:
-        return Store.open(self.path, cluster_id="c1", node=1)
+    def _open(self) -> NodeStore:
+        return NodeStore.open(self.path, cluster_id="c1", node=1)
 
-    def restart(self) -> Store:
+    def restart(self) -> NodeStore:
         self.store.close()
         self.store = self._open()
         return self.store
@@ -65,7 +65,7 @@ class SimMachine:
     def __init__(self) -> None:
         self.store: SimDisk = SimDisk()
 
-    def restart(self) -> Store:
+    def restart(self) -> NodeStore:
         self.store.close()
         self.store.crash()
         return self.store
@@ -74,7 +74,7 @@ class SimMachine:
         _overwrite(self.store, family, key, value)
 
 
-def _overwrite(store: Store, family: str, key: bytes, value: bytes | None) -> None:
+def _overwrite(store: NodeStore, family: str, key: bytes, value: bytes | None) -> None:
     batch = store._backend.batch()
     if value is None:
         batch.delete(family, key)
@@ -90,7 +90,7 @@ def create_machine(kind: str, path: Path) -> StoreMachine:
     return machine
 
 
-def iter_across_restart(machine: StoreMachine) -> Iterator[Store]:
+def iter_across_restart(machine: StoreMachine) -> Iterator[NodeStore]:
     """Yield the current store, then restart the host and yield the reopened store."""
     yield machine.store
     yield machine.restart()
@@ -112,6 +112,6 @@ def apply(index: int, *effects: Effect, group: int = GROUP, term: int = 1) -> Ap
     return ApplyWrite(group, index, term, effects)
 
 
-def all_entries(store: Store, group: int = GROUP) -> Sequence[Entry]:
+def all_entries(store: NodeStore, group: int = GROUP) -> Sequence[Entry]:
     """Return all entries in a group's log."""
     return store.log(group).entries(0, keys.INDEX_END - 1, NO_LIMIT)

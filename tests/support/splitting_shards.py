@@ -24,7 +24,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.consensus import forcing
 from mailraft.node.engine import forks
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 from mailraft.v1 import cluster_pb2
@@ -40,7 +40,7 @@ class SplittingShards:
     """`model` has the messages of each account, and `history` has its copies by time."""
 
     def __init__(self, directory):
-        self.engine = Store.open(directory, cluster_id=CLUSTER, node=1)
+        self.engine = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
         self.engine.create_group(1, REPLICA, Configuration(1, (REPLICA,)))
         self.engine.write([SaveHardState(1, HardState(1))])
         self.map = cluster_pb2.ClusterMap(

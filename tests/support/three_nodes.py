@@ -15,7 +15,7 @@ from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.local import ports
 from mailraft.node.common.interfaces import WITNESS_BIT, ApplyResult, Effect, Entry, Put
 from mailraft.node.consensus.settings import RaftSettings
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.server import NodeOptions, NodeServer
 from mailraft.v1 import cluster_pb2
@@ -94,7 +94,7 @@ class ThreeNodes:
         """Return the index, term and digest of a node's last applied entry."""
         return self.store(number).applied(SHARD)
 
-    def store(self, number: int) -> Store:
+    def store(self, number: int) -> NodeStore:
         """Return the store of a running node."""
         return self.running[number]._store
 

@@ -44,11 +44,6 @@ ENTRY_POINTS = {
     "mailraft.cluster.setup.quorum": "the check that the installer runs before a node restarts",
 }
 
-# The public class names that still have two meanings, with their modules. Do not add to this list.
-# `Store` is exported by mailraft.sieve, and the reports of a script's actions show its name.
-AMBIGUOUS_CLASSES = {
-    "Store": ("mailraft.node.engine.store", "mailraft.sieve.actions"),
-}
 # The classes of the blocking client mirror those of the asynchronous one.
 _BLOCKING_CLIENT = ("mailraft.client.sync",)
 
@@ -212,7 +207,7 @@ def find_ambiguous_classes(all_modules: Iterable[Module]) -> Iterator[str]:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 definitions.setdefault(node.name, []).append(module.name)
     for name, found in sorted(definitions.items()):
-        if len(found) > 1 and set(found) != set(AMBIGUOUS_CLASSES.get(name, ())):
+        if len(found) > 1:
             yield f"the class {name} is defined in {' and '.join(found)}: rename one of them"
 
 

@@ -20,7 +20,7 @@ from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.node.common.interfaces import Delete, DeleteRange, Effects, Put
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.snapshot import build_pack
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 # Up to this many chunks are always requested one by one.
 SINGLE_READS_MIN = 256
@@ -34,7 +34,7 @@ class PartialBase:
 
     def __init__(
         self,
-        engine: Store,
+        engine: NodeStore,
         store: BackupStore,
         base: ShardBackup,
         on_progress: Callable[[int], None],

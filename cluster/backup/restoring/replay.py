@@ -53,7 +53,7 @@ from mailraft.node.engine.snapshot import (
     build_pack,
     encode_row,
 )
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 from mailraft.wire.slots import compute_slot
@@ -69,7 +69,7 @@ class RestoredShard:
 
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         group: int,
         partial: PartialBase | None = None,
         assigned: Collection[int] = ownership.ALL_SLOTS,
@@ -249,7 +249,7 @@ def load_shard(
     assert shard is not None, "the caller checked that the backup has this shard"
     slots = base.collect_slots(shard.group)
     with tempfile.TemporaryDirectory(prefix="mailraft-restore-", dir=scratch_directory) as name:
-        engine = Store.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
+        engine = NodeStore.open(Path(name), cluster_id=base.cluster_id, node=_NODE)
         try:
             if on_demand:
                 row = encode_row(keys.SHARD_RECORD, encode_applied(_get_applied(shard)))
@@ -268,7 +268,7 @@ def _get_applied(base: ShardBackup) -> AppliedPosition:
 
 
 def _install(
-    engine: Store,
+    engine: NodeStore,
     base: ShardBackup,
     packs: Iterable[SnapshotPack],
     on_pack: Callable[[SnapshotPack], None],

@@ -12,7 +12,7 @@ from tests.sim.disasters.history import GuaranteeViolation, ViolationKind
 from mailraft.node.cold import pack
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.mailstore.cold.rows import Position
 from mailraft.objects.encryption import UnknownKeyError, read_key_id
@@ -114,7 +114,7 @@ def read_positions(storage: SimulatedColdStorage, name: str) -> Collection[Posit
     return [(entry.log_index, entry.ordinal) for entry, _ in content]
 
 
-def check_local_bodies(store: Store, node: int) -> None:
+def check_local_bodies(store: NodeStore, node: int) -> None:
     """Check that a replica whose log is compacted stores exactly the bodies that are not cold."""
     view = store.view(GROUP)
     expected = list_blobs(view) - _read_locations(view).keys()

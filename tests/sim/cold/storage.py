@@ -25,7 +25,7 @@ from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.cold.shard import ColdShard
 from mailraft.node.common.interfaces import Configuration, GroupId
 from mailraft.node.common.metrics import ColdMetrics
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.housekeeper import Housekeeper
 from mailraft.node.services.base import HandlerCall, to_error
@@ -93,7 +93,7 @@ class ColdNode(ABC):
     meta = None
 
     def __init__(
-        self, storage: SimulatedColdStorage, cluster_view: Any, store: Store, wait_s: float
+        self, storage: SimulatedColdStorage, cluster_view: Any, store: NodeStore, wait_s: float
     ) -> None:
         self.storage, self.cluster, self.store, self.wait_s = storage, cluster_view, store, wait_s
         self.number: int = cluster_view.node

@@ -12,7 +12,7 @@ from mailraft.cluster.backup.restoring.account import iter_account_ids, read_acc
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 INBOX = "INBOX"
 
@@ -110,7 +110,7 @@ class LiveShard:
 
     clock_ms = 0
 
-    def __init__(self, store: Store, group: int) -> None:
+    def __init__(self, store: NodeStore, group: int) -> None:
         self._store, self.group = store, group
         self.view = store.view(group)
 

@@ -19,7 +19,7 @@ from mailraft.node.consensus import messages
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.settings import RaftSettings
-from mailraft.node.engine.store import INITIAL_INDEX, Store
+from mailraft.node.engine.store import INITIAL_INDEX, NodeStore
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.recovery.witness_log import read_local_log
 from mailraft.node.repair.copies import KeptCopies
@@ -58,7 +58,7 @@ class RunningNode:
         self.owner, self.number, self._tasks = owner, number, []
         directory, saved = owner.directory / f"n{number}", owner.saved_maps.get(number)
         self.cluster = ClusterMaps(saved or owner.first_map, number, stored_map=saved)
-        self.store = Store.open(directory, cluster_id="sim", node=number)
+        self.store = NodeStore.open(directory, cluster_id="sim", node=number)
         host = RaftHost(number, seed=owner.rng.getrandbits(64), settings=owner.settings)
         with mock.patch.object(flusher, "DiskThread", lambda sync: _SlowDisk(self, sync)):
             self.runtime = Runtime(self.store, host, owner.settings, METRICS)

@@ -7,7 +7,7 @@ import pytest
 
 from mailraft.client import Ack
 from mailraft.migrate.corpus import Corpus, default_path
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from native_comparison import needs_core
 
 pytestmark = [needs_core, pytest.mark.xdist_group("processes"), pytest.mark.timeout(180)]
@@ -23,7 +23,7 @@ def read_metrics(cluster, node):
 
 def read_applied(cluster, node):
     """Return the applied index, term and digest of each shard on a stopped node."""
-    store = Store.open(cluster.data_folder(node), cluster_id=cluster.map.cluster_id, node=node)
+    store = NodeStore.open(cluster.data_folder(node), cluster_id=cluster.map.cluster_id, node=node)
     try:
         return [store.applied(shard.id) for shard in cluster.map.shards]
     finally:

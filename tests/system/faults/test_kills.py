@@ -17,7 +17,7 @@ from tests.system.faults.rows import verify_run
 from mailraft.cluster.local.cluster import LocalCluster
 from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import META_GROUP
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.slow]
 
@@ -115,7 +115,9 @@ async def _check_digests(cluster: LocalCluster) -> None:
     cluster.kill_all_nodes()
     applied: dict[int, set[tuple[int, int, bytes]]] = {}
     for node in cluster.nodes:
-        store = Store.open(cluster.data_folder(node), cluster_id=cluster.map.cluster_id, node=node)
+        store = NodeStore.open(
+            cluster.data_folder(node), cluster_id=cluster.map.cluster_id, node=node
+        )
         try:
             for group, _ in store.groups():
                 applied.setdefault(group, set()).add(store.applied(group))

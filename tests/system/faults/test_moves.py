@@ -14,7 +14,7 @@ from tests.system.faults.rows import verify_run
 from mailraft.client import MailraftError
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
@@ -108,7 +108,9 @@ async def assert_no_orphaned_replicas(cluster: LocalCluster, operator: AdminClie
             for each in shard.replicas
             if each.node_id == node
         }
-        store = Store.open(cluster.data_folder(node), cluster_id=cluster_map.cluster_id, node=node)
+        store = NodeStore.open(
+            cluster.data_folder(node), cluster_id=cluster_map.cluster_id, node=node
+        )
         held = dict(store.groups())
         store.close()
         assert held == placed, node

@@ -31,7 +31,7 @@ from tests.system.quorum.levels import (
 from mailraft.client import AsyncClient, LevelNotMetError, errors
 from mailraft.client.session import Session
 from mailraft.cluster.local.cluster import LocalCluster
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.v1 import common_pb2
 
 pytestmark = pytest.mark.timeout(120)
@@ -45,7 +45,7 @@ def read_last_indexes(cluster: LocalCluster) -> dict[int, int]:
     last_indexes: dict[int, int] = {}
     for node in cluster.nodes:
         directory = cluster.data_folder(node)
-        store = Store.open(directory, cluster_id=cluster.map.cluster_id, node=node)
+        store = NodeStore.open(directory, cluster_id=cluster.map.cluster_id, node=node)
         try:
             last_indexes[node] = store.load(SHARD).last_index
         finally:

@@ -33,7 +33,7 @@ from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys
 from mailraft.node.engine.files import quarantine
-from mailraft.node.engine.store import COPY_DIRECTORY, Store
+from mailraft.node.engine.store import COPY_DIRECTORY, NodeStore
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.recovery import service as recovery
 from mailraft.node.recovery.removal import RemovalPolicy
@@ -101,7 +101,7 @@ class RecoveryNode:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.store = Store.open(directory, cluster_id=CLUSTER, node=1)
+        self.store = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
         self.host = host = RaftHost(1, seed=1)
         view, no_peers = cast("Any", FakeView()), cast("Any", NoPeers())
         metrics = NodeMetrics(CollectorRegistry())
@@ -192,7 +192,7 @@ def entries(tmp_path: Path) -> list[Entry]:
     return shard.entries
 
 
-def fill(store: Store, entries: list[Entry], applied: int | None = None) -> None:
+def fill(store: NodeStore, entries: list[Entry], applied: int | None = None) -> None:
     """Append entries to a store, and apply all of them or only the first `applied`."""
     machine = MailStateMachine()
     for number, each in enumerate(entries):
@@ -202,7 +202,7 @@ def fill(store: Store, entries: list[Entry], applied: int | None = None) -> None
             store.write([ApplyWrite(GROUP, each.index, each.term, effects)])
 
 
-def damage(store: Store, number: int) -> None:
+def damage(store: NodeStore, number: int) -> None:
     """Flip a bit in the body of one message."""
     key, encoded = list(store.bodies(GROUP))[number]
     batch = store._backend.batch()
@@ -217,7 +217,7 @@ def half_rebuilt(tmp_path: Path, entries: list[Entry]) -> Path:
     One body was damaged, the old store is in quarantine, and 5 messages have been restored.
     """
     directory = tmp_path / "n1"
-    store = Store.open(directory, cluster_id=CLUSTER, node=1)
+    store = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries)
     damage(store, 7)
@@ -275,7 +275,7 @@ async def test_the_complete_copy_in_quarantine_is_recovered(half_rebuilt: Path) 
         assert quarantine.list_retained(half_rebuilt) == []
 
 
-def flip_state(store: Store, database: Path) -> None:
+def flip_state(store: NodeStore, database: Path) -> None:
     """Flip a bit in the table file that holds alice's rows in a copy of the store."""
     files = cast("Any", store)._backend._db.live_files()
     [name] = [each["name"].strip("/") for each in files if b"alice" in each["start_key"]]
@@ -294,7 +294,7 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
     A store that cannot even be opened is listed with the reason.
     """
     directory = tmp_path / "n1"
-    store = Store.open(directory, cluster_id=CLUSTER, node=1)
+    store = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries)
     for family in cast("Any", store)._backend._families.values():
@@ -332,7 +332,7 @@ async def test_a_copy_that_cannot_be_read_changes_nothing(
 async def test_a_quarantined_replica_can_be_recovered(tmp_path: Path, entries: list[Entry]) -> None:
     """A quarantined replica is recovered with its state and its later log, and a copy is kept."""
     directory = tmp_path / "n1"
-    store = Store.open(directory, cluster_id=CLUSTER, node=1)
+    store = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries, applied=MESSAGES - 3)
     store.quarantine(GROUP)
@@ -360,7 +360,7 @@ async def test_a_wholly_quarantined_store_can_be_recovered(
     The recovery does not modify the quarantined store.
     """
     directory = tmp_path / "n1"
-    store = Store.open(directory, cluster_id=CLUSTER, node=1)
+    store = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, entries)
     store.close()

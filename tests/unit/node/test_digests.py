@@ -18,7 +18,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.engine import keys
 from mailraft.node.engine.files import quarantine
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.engine.writes import MARK_EVERY, MARKS_MAX
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.peers import digests as digest_exchange
@@ -238,7 +238,9 @@ async def test_a_flipped_byte_in_a_stopped_node_is_found(nodes: ThreeNodes) -> N
         await wait_until(nodes.is_converged)
         broken = next(number for number in (1, 2, 3) if number != nodes.leader)
         await nodes.stop(broken)
-        store = Store.open(nodes.directory(broken), cluster_id=nodes.map.cluster_id, node=broken)
+        store = NodeStore.open(
+            nodes.directory(broken), cluster_id=nodes.map.cluster_id, node=broken
+        )
         key = keys.account_record(account_key_prefix("alice"))
         record = record_pb2.AccountRecord.FromString(store.view(SHARD).get(key) or b"")
         record.used_bytes ^= 1
@@ -286,8 +288,8 @@ async def test_a_bounded_number_of_digests_is_kept(tmp_path: Path) -> None:
     """The store keeps a limited number of digest checkpoints; only the latest digest is durable."""
     only = ThreeNodes(tmp_path)
 
-    def open_store() -> Store:
-        return Store.open(only.directory(1), cluster_id=only.map.cluster_id, node=1)
+    def open_store() -> NodeStore:
+        return NodeStore.open(only.directory(1), cluster_id=only.map.cluster_id, node=1)
 
     store = open_store()
     store.create_group(SHARD, 1 << 32, Configuration(1, (1 << 32,)))

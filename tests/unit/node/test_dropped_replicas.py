@@ -12,16 +12,16 @@ import pytest
 
 from engine_machines import INITIAL_CONFIGURATION, REPLICA
 from mailraft.node.common.interfaces import AppendEntries, ApplyWrite, Entry, EntryKind, Put
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.runtime import dropped_replicas
 from three_nodes import SHARD, run_three_nodes, wait_until
 
 GROUPS, INDEXES = range(1, 5), range(2, 22)
 
 
-def open_store(path: Path) -> closing[Store]:
+def open_store(path: Path) -> closing[NodeStore]:
     """Open a store in which four groups of equal size share their tables and blob files."""
-    store = Store.open(path, cluster_id="c1", node=1)
+    store = NodeStore.open(path, cluster_id="c1", node=1)
     if not store.groups():
         for group in GROUPS:
             store.create_group(group, REPLICA, INITIAL_CONFIGURATION)

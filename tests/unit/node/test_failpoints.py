@@ -16,7 +16,7 @@ import pytest
 from engine_machines import GROUP, all_entries
 from mailraft.node.common import failpoints
 from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from tidy import modules
 
 # This script is a follower that compacts its log at index 30 of 40, and then installs a snapshot
@@ -25,13 +25,13 @@ RECEIVER = """
 import sys
 from pathlib import Path
 from mailraft.node.common import failpoints
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.common.interfaces import *
 
 GROUP = 7
 config = Configuration(1, (replica_id(1, 1), replica_id(2, 1), replica_id(3, 1)))
 def filled(path, last, value):
-    store = Store.open(Path(path), cluster_id="c1", node=1)
+    store = NodeStore.open(Path(path), cluster_id="c1", node=1)
     store.create_group(GROUP, replica_id(1, 1), config)
     for index in range(2, last + 1):
         entry = Entry(index, 1, EntryKind.COMMAND, b"%d" % index, (value * 300,))
@@ -137,7 +137,7 @@ def test_kill_9_at_any_point_leaves_an_intact_replica(
         [*line, f"{point}=kill"], capture_output=True, text=True, check=False, timeout=100
     )
     assert died.returncode == -signal.SIGKILL, died.stderr
-    store = Store.open(tmp_path / "b", cluster_id="c1", node=1)
+    store = NodeStore.open(tmp_path / "b", cluster_id="c1", node=1)
     stored = store.load(GROUP)
     assert (stored.base.index, stored.applied_index) == (base, applied)
     assert [e.index for e in all_entries(store)] == list(range(base + 1, stored.last_index + 1))

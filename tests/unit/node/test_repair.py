@@ -24,7 +24,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine, scrub_files
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair import repairs as repair
 from three_nodes import SHARD, ThreeNodes, run_three_nodes, wait_until
 
@@ -141,7 +141,7 @@ async def test_an_entry_that_is_damaged_before_it_was_applied(nodes: ThreeNodes)
         for number in range(5):
             await mail.create_mailbox("alice", f"box {number}")
     entries = nodes.store(nodes.leader).log(SHARD).entries(held + 1, held + 5, 1 << 20)
-    store = Store.open(nodes.directory(broken), cluster_id=nodes.map.cluster_id, node=broken)
+    store = NodeStore.open(nodes.directory(broken), cluster_id=nodes.map.cluster_id, node=broken)
     store.write([AppendEntries(SHARD, tuple(entries))])
     batch = store._backend.batch()
     row = store._backend.get(keys.LOG, keys.log_entry(SHARD, held + 3))
@@ -205,7 +205,7 @@ def test_a_failed_sync_is_never_followed_by_another_one(tmp_path: Path) -> None:
 
     The kernel may have dropped the unwritten pages, and reports the error only once.
     """
-    store = Store.open(tmp_path, cluster_id="c1", node=1)
+    store = NodeStore.open(tmp_path, cluster_id="c1", node=1)
     store.create_group(SHARD, replica_id(1, 1), Configuration(1, (replica_id(1, 1),)))
     write = SaveHardState(SHARD, HardState(2))
     store.write([write])

@@ -26,7 +26,7 @@ from mailraft.node.engine.errors import FileDamagedError
 from mailraft.node.engine.files import scrub_files
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.engine.rocks import RocksBackend
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair import scrub as scrubbing
 from mailraft.node.repair.rebuild import SCRUB_FILE
 from mailraft.node.repair.scrub import Scrub
@@ -45,7 +45,7 @@ class ScrubFixture:
         self.replicas: dict[GroupId, str] = {}
         self.stopped: list[GroupId] = []
         self.copies_written = 0
-        self.store = Store.open(directory, cluster_id="c1", node=1)
+        self.store = NodeStore.open(directory, cluster_id="c1", node=1)
         self.store.on_damage(self._file)
         if not self.store.groups():
             for group in (GROUP, OTHER):

@@ -19,7 +19,7 @@ from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine import keys, snapshot
 from mailraft.node.engine.snapshot import SnapshotPack
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.peers import snapshot_receiver, snapshot_sender
 from mailraft.node.runtime.snapshot_frames import pack_to_wire
 from mailraft.wire import errors
@@ -236,7 +236,7 @@ async def test_a_replica_with_a_damaged_log_is_quarantined(
     await wait_until(nodes.is_converged)
     damaged = next(number for number in nodes.running if number != nodes.leader)
     await nodes.stop(damaged)
-    store = Store.open(nodes.directory(damaged), cluster_id=nodes.map.cluster_id, node=damaged)
+    store = NodeStore.open(nodes.directory(damaged), cluster_id=nodes.map.cluster_id, node=damaged)
     batch = store._backend.batch()
     last = store.load(SHARD).last_index
     batch.put(keys.LOG, keys.log_entry(SHARD, last), b"\x08\x01\x10\x01\x18\x02\x22\x01x")

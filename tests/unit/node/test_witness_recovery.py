@@ -25,7 +25,7 @@ from mailraft.cluster.ops import recovery
 from mailraft.internal.v1 import recovery_service_pb2 as pb
 from mailraft.node.common.interfaces import AppendEntries, Entry, EntryKind, replica_id
 from mailraft.node.engine.files import quarantine
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.recovery import witness_log
 from mailraft.wire import errors
 from three_nodes import wait_until
@@ -101,9 +101,9 @@ def test_damage_does_not_hide_the_entries_of_the_witness(form: str) -> None:
 
 
 @pytest.fixture
-def witness(tmp_path: Path, entries: list[Entry]) -> Iterator[Store]:  # noqa: F811
+def witness(tmp_path: Path, entries: list[Entry]) -> Iterator[NodeStore]:  # noqa: F811
     """Yield the store of a witness that has every entry."""
-    store = Store.open(tmp_path / "n3", cluster_id=CLUSTER, node=3)
+    store = NodeStore.open(tmp_path / "n3", cluster_id=CLUSTER, node=3)
     store.create_group(GROUP, WITNESS, THREE)
     store.write([AppendEntries(GROUP, tuple(entries))])
     yield store
@@ -112,7 +112,7 @@ def witness(tmp_path: Path, entries: list[Entry]) -> Iterator[Store]:  # noqa: F
 
 def create_survivor(directory: Path, log: list[Entry], *, quarantined: bool) -> None:
     """Create a full replica that has applied the first three entries of its log."""
-    store = Store.open(directory, cluster_id=CLUSTER, node=1)
+    store = NodeStore.open(directory, cluster_id=CLUSTER, node=1)
     store.create_group(GROUP, VOTERS[0], THREE)
     fill(store, log, applied=3)
     if quarantined:
@@ -122,7 +122,7 @@ def create_survivor(directory: Path, log: list[Entry], *, quarantined: bool) -> 
     store.close()
 
 
-async def force(node: RecoveryNode, witness: Store, after_index: int, last: Entry) -> None:
+async def force(node: RecoveryNode, witness: NodeStore, after_index: int, last: Entry) -> None:
     """Force the best copy of a node together with the witness's entries."""
     node.service._witnesses = lambda request: witness_log.read_local_log(witness, request)
     best = (await node.plan_recovery()).survivor
@@ -145,7 +145,7 @@ async def force(node: RecoveryNode, witness: Store, after_index: int, last: Entr
 @pytest.mark.parametrize("quarantined", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_the_messages_of_the_witness_are_recovered(
     tmp_path: Path,
-    witness: Store,
+    witness: NodeStore,
     entries: list[Entry],  # noqa: F811
     quarantined: bool,
 ) -> None:
@@ -165,7 +165,7 @@ async def test_the_messages_of_the_witness_are_recovered(
 
 async def test_joining_logs_that_differ_is_detected(
     tmp_path: Path,
-    witness: Store,
+    witness: NodeStore,
     entries: list[Entry],  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

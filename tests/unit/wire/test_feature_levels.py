@@ -27,7 +27,7 @@ from mailraft.cluster.control.upgrades import choose_level
 from mailraft.cluster.errors import TooOldError
 from mailraft.internal.v1 import meta_pb2, peer_service_pb2_grpc, raft_pb2
 from mailraft.node.engine.errors import UnknownRecordFormatError as UnknownFolderError
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.errors import UnknownFormatError
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import admin_pb2, cluster_pb2, common_pb2
@@ -284,7 +284,7 @@ def test_older_release_does_not_open_the_data_directory(
     """A release below a data directory's feature level refuses to open it and leaves it
     unchanged.
     """
-    store = Store.open(tmp_path, cluster_id="c", node=1)
+    store = NodeStore.open(tmp_path, cluster_id="c", node=1)
     store.raise_feature_level(2)
     store.raise_feature_level(1)
     store.close()
@@ -293,8 +293,8 @@ def test_older_release_does_not_open_the_data_directory(
         with pytest.raises(
             UnknownFolderError, match="format 2, but this release supports only up to 1"
         ):
-            Store.open(tmp_path, cluster_id="c", node=1)
-    store = Store.open(tmp_path, cluster_id="c", node=1)
+            NodeStore.open(tmp_path, cluster_id="c", node=1)
+    store = NodeStore.open(tmp_path, cluster_id="c", node=1)
     assert store.feature_level == 2
     store.close()
 

@@ -26,7 +26,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.peers import digests as digest_exchange
 from mailraft.node.repair import body_audit
 from mailraft.node.repair.body_audit import BodyAudit, TooManySuspectsError
@@ -208,7 +208,7 @@ def test_bodies_kept_for_the_log_are_not_orphans(tmp_path: Path) -> None:
     """A deleted body is not an orphan while its entry is in the log, and unapplied bodies are
     skipped.
     """
-    store = Store.open(tmp_path, cluster_id="c", node=1)
+    store = NodeStore.open(tmp_path, cluster_id="c", node=1)
     store.create_group(SHARD, 1 << 32, Configuration(1, (1 << 32,)))
     entries = [
         Entry(index, 1, EntryKind.COMMAND, b"", (b"body %d" % index,)) for index in (2, 3, 4, 5)

@@ -17,7 +17,7 @@ from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.doctor.bundle import read_configuration
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.preflight.listeners import is_overlapping
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 
 def check(path: Path) -> Result:
@@ -105,7 +105,7 @@ def test_an_open_store_is_not_disturbed(tmp_path: Path) -> None:
     path = host.write_settings("node-1", audit_file=tmp_path / "node-1/audit.jsonl")
     assert check(path).exit_code == 0  # The node will create the directory of its audit log.
     cluster_id = mapfile.load(host.directory / "map.json").cluster_id
-    store = Store.open(tmp_path / "node-1", cluster_id=cluster_id, node=1)
+    store = NodeStore.open(tmp_path / "node-1", cluster_id=cluster_id, node=1)
 
     def list_files() -> dict[Path, int]:
         files = (each for each in (tmp_path / "node-1").rglob("*") if each.name != "LOG")

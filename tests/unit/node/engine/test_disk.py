@@ -38,15 +38,15 @@ from mailraft.node.engine.errors import (
     WrongNodeError,
 )
 from mailraft.node.engine.files.watermark import FileWatermark
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 WRITER = """
 import sys
 from pathlib import Path
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 from mailraft.node.common.interfaces import *
 
-store = Store.open(Path(sys.argv[1]), cluster_id="c1", node=1)
+store = NodeStore.open(Path(sys.argv[1]), cluster_id="c1", node=1)
 store.create_group(7, replica_id(1, 1), Configuration(1, (replica_id(1, 1),)))
 for index in range(2, 1_000_000):
     entry = Entry(index, 1, EntryKind.COMMAND, b"%d" % index, (bytes(1000),))
@@ -61,9 +61,9 @@ for index in range(2, 1_000_000):
 """
 
 
-def open_at(path: Path, *, cluster_id: str = "c1", node: int = 1) -> Store:
+def open_at(path: Path, *, cluster_id: str = "c1", node: int = 1) -> NodeStore:
     """Open the store in a data directory."""
-    return Store.open(path, cluster_id=cluster_id, node=node)
+    return NodeStore.open(path, cluster_id=cluster_id, node=node)
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def store(path: Path) -> Iterator[Store]:
+def store(path: Path) -> Iterator[NodeStore]:
     """Yield a new store that contains GROUP."""
     store = open_at(path)
     store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
@@ -121,14 +121,14 @@ def test_a_kill_during_initialization_leaves_a_directory_that_opens(path: Path) 
     assert open_at(path).groups() == []
 
 
-def _build_delete_batch(store: Store, family: str, key: bytes) -> rocks.RocksBatch:
+def _build_delete_batch(store: NodeStore, family: str, key: bytes) -> rocks.RocksBatch:
     assert isinstance(store._backend, rocks.RocksBackend)
     batch = store._backend.batch()
     batch.delete(family, key)
     return batch
 
 
-def test_writes_continue_during_a_flush(store: Store, path: Path) -> None:
+def test_writes_continue_during_a_flush(store: NodeStore, path: Path) -> None:
     """A flush makes all earlier writes durable, and does not block later writes."""
     flushed: list[int] = []
     stop = threading.Event()
@@ -152,7 +152,7 @@ def test_writes_continue_during_a_flush(store: Store, path: Path) -> None:
 # ---- lost writes ---------------------------------------------------------------------------------
 
 
-def test_a_truncated_log_is_found_by_the_watermark(store: Store, path: Path) -> None:
+def test_a_truncated_log_is_found_by_the_watermark(store: NodeStore, path: Path) -> None:
     """Durable writes that are missing at the next start are always detected."""
     # A new watermark object does not rate-limit its next write.
     store._watermark = FileWatermark(path / "watermark")
@@ -171,7 +171,7 @@ def test_a_truncated_log_is_found_by_the_watermark(store: Store, path: Path) -> 
     twin.close()
 
 
-def test_a_flipped_bit_in_the_log_is_found(store: Store, path: Path) -> None:
+def test_a_flipped_bit_in_the_log_is_found(store: NodeStore, path: Path) -> None:
     """The watermark detects that RocksDB silently stopped its recovery at a damaged record."""
     store._watermark = FileWatermark(path / "watermark")
     for index in range(2, 50):
@@ -203,7 +203,7 @@ def test_a_directory_without_its_watermark_is_rejected(path: Path) -> None:
         open_at(image)
 
 
-def test_losing_what_was_not_flushed_is_no_loss(store: Store, path: Path) -> None:
+def test_losing_what_was_not_flushed_is_no_loss(store: NodeStore, path: Path) -> None:
     """A write-ahead log that is cut back to its flushed length opens with all flushed data."""
     store.write([append(command(2))])
     store.flush()
@@ -219,7 +219,7 @@ def test_losing_what_was_not_flushed_is_no_loss(store: Store, path: Path) -> Non
 # ---- ownership of the data directory -------------------------------------------------------------
 
 
-def test_a_directory_of_another_cluster_is_rejected(store: Store, path: Path) -> None:
+def test_a_directory_of_another_cluster_is_rejected(store: NodeStore, path: Path) -> None:
     """A node never opens the store of another cluster or node, and the error names its owner."""
     store.close()
     with pytest.raises(WrongClusterDirectoryError, match=r"belongs to cluster 'c1'.*not to 'c2'"):
@@ -229,7 +229,7 @@ def test_a_directory_of_another_cluster_is_rejected(store: Store, path: Path) ->
     assert open_at(path).groups() == [(GROUP, REPLICA)]
 
 
-def test_a_second_open_is_rejected(store: Store, path: Path) -> None:
+def test_a_second_open_is_rejected(store: NodeStore, path: Path) -> None:
     """Only one process can open a data directory, and a second one gets a clear error."""
     with pytest.raises(StoreLockedError, match="in use"):
         open_at(path)
@@ -241,7 +241,7 @@ def test_a_second_open_is_rejected(store: Store, path: Path) -> None:
     store.flush()
 
 
-def test_a_newer_format_is_rejected(store: Store, path: Path) -> None:
+def test_a_newer_format_is_rejected(store: NodeStore, path: Path) -> None:
     """A record in the format of a later release raises an error instead of being misread."""
     newer = b"\x08\x63" + b"\x12\x02c1" + b"\x18\x01"
     batch = store._backend.batch()
@@ -268,7 +268,7 @@ def flip_in_tables(path: Path, suffix: str, needle: bytes) -> int:
     return count
 
 
-def test_a_damaged_table_ends_no_scan_early(store: Store, path: Path) -> None:
+def test_a_damaged_table_ends_no_scan_early(store: NodeStore, path: Path) -> None:
     """A flipped bit in a table raises CorruptionError from get and from scans in both
     directions.
     """
@@ -289,7 +289,7 @@ def test_a_damaged_table_ends_no_scan_early(store: Store, path: Path) -> None:
     reopened.close()
 
 
-def test_a_damaged_blob_is_detected(store: Store, path: Path) -> None:
+def test_a_damaged_blob_is_detected(store: NodeStore, path: Path) -> None:
     """A flipped bit in a stored body raises an error wherever the body is read."""
     body = os.urandom(4096)
     store.write([append(command(2, body), command(3))])
@@ -307,7 +307,7 @@ def test_a_damaged_blob_is_detected(store: Store, path: Path) -> None:
 # ---- a failing disk ------------------------------------------------------------------------------
 
 
-def test_a_failed_flush_is_never_retried(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_flush_is_never_retried(store: NodeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """After one failed flush, every later write and flush fails too."""
     text = "IO error: No space left on device: While appending to file: 000004.log"
 
@@ -347,7 +347,7 @@ def test_a_disk_that_rejects_writes_raises_disk_error(path: Path) -> None:
     store.close()
 
 
-def test_an_invalid_write_leaves_the_store_usable(store: Store) -> None:
+def test_an_invalid_write_leaves_the_store_usable(store: NodeStore) -> None:
     """An invalid write is a bug in the caller, and does not fail the store."""
     with pytest.raises(InvalidWriteError):
         store.write([append(command(9))])
@@ -374,7 +374,7 @@ def test_the_watermark_is_written_at_most_every_100_ms(path: Path) -> None:
     mark.close()
 
 
-def test_a_flush_after_the_last_write_completes_the_watermark(store: Store, path: Path) -> None:
+def test_a_flush_after_the_last_write_completes_the_watermark(store: NodeStore, path: Path) -> None:
     """A store reports that its watermark is behind, and one more flush updates it."""
     now_seconds = [0.0]
     store._watermark = mark = FileWatermark(path / "watermark", clock=lambda: now_seconds[0])

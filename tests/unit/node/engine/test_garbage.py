@@ -15,20 +15,20 @@ from mailraft.node.common.interfaces import CompactLog, DeleteBody, LogBase
 from mailraft.node.engine import keys, rocks
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.options import KIB, MIB, StoreOptions
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 BODY_BYTES, COUNT = 16 * KIB, 1_000
 SHARE = 1 / 3
 INDEXES = range(2, COUNT + 2)
 
 
-def open_at(path: Path) -> Store:
+def open_at(path: Path) -> NodeStore:
     """Open a store whose memtables are so small that it creates many blob files."""
-    return Store.open(path, cluster_id="c1", node=1, options=StoreOptions(memtable_bytes=MIB))
+    return NodeStore.open(path, cluster_id="c1", node=1, options=StoreOptions(memtable_bytes=MIB))
 
 
 @pytest.fixture
-def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeStore]:
     """Yield a store full of messages with a compacted log. A collection step takes three files."""
     monkeypatch.setattr(rocks, "FILES_PER_STEP", 3)
     store = open_at(tmp_path)
@@ -41,7 +41,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
     store.close()
 
 
-def delete(store: Store, *indexes: int) -> None:
+def delete(store: NodeStore, *indexes: int) -> None:
     """Delete the message bodies of the entries at `indexes`."""
     last = store.log_range(GROUP)[1] + 1
     gone = [DeleteBody(index, 0) for index in indexes]
@@ -53,7 +53,7 @@ def blobs(path: Path) -> dict[str, int]:
     return {each.name: each.stat().st_size for each in (path / "db").glob("*.blob")}
 
 
-def collect(store: Store, share: float = SHARE) -> int:
+def collect(store: NodeStore, share: float = SHARE) -> int:
     """Run garbage collection to completion, and return the number of steps."""
     steps = 0
     while store.collect_garbage(share):
@@ -62,7 +62,7 @@ def collect(store: Store, share: float = SHARE) -> int:
 
 
 @pytest.mark.slow
-def test_live_bodies_are_never_copied(store: Store, tmp_path: Path) -> None:
+def test_live_bodies_are_never_copied(store: NodeStore, tmp_path: Path) -> None:
     """Without deletions, no compaction rewrites a blob file."""
     before = blobs(tmp_path)
     for _ in range(3):
@@ -75,7 +75,7 @@ def test_live_bodies_are_never_copied(store: Store, tmp_path: Path) -> None:
     assert sum(after.values()) < 1.05 * BODY_BYTES * (COUNT + 3 * 199)
 
 
-def test_the_space_of_deleted_messages_is_reclaimed(store: Store, tmp_path: Path) -> None:
+def test_the_space_of_deleted_messages_is_reclaimed(store: NodeStore, tmp_path: Path) -> None:
     """Garbage is collected down to the allowed fraction, and live bodies stay readable."""
     kept = {index: store.body(GROUP, index, 0) for index in INDEXES if index % 2}
     delete(store, *(index for index in INDEXES if index not in kept))
@@ -90,7 +90,7 @@ def test_the_space_of_deleted_messages_is_reclaimed(store: Store, tmp_path: Path
 
 
 def test_a_small_amount_of_garbage_is_collected_only_with_a_lower_threshold(
-    store: Store, tmp_path: Path
+    store: NodeStore, tmp_path: Path
 ) -> None:
     """One fifth of garbage is not worth copying the rest, unless the disk is full."""
     delete(store, *INDEXES[::5])
@@ -102,7 +102,7 @@ def test_a_small_amount_of_garbage_is_collected_only_with_a_lower_threshold(
 
 
 def test_no_step_uses_more_space_than_is_free(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: NodeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a nearly full disk a collection step rewrites fewer files, or none."""
     largest = max(blobs(tmp_path).values())
@@ -116,7 +116,7 @@ def test_no_step_uses_more_space_than_is_free(
 
 
 def test_a_long_scan_does_not_fill_the_disk(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: NodeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Collection pauses before the files that a scan pins take half of the free space."""
     before = blobs(tmp_path)
@@ -134,7 +134,9 @@ def test_a_long_scan_does_not_fill_the_disk(
     assert sum(blobs(tmp_path).values()) <= 1.05 * BODY_BYTES * COUNT / 2 / (1 - SHARE)
 
 
-def test_nothing_is_copied_while_a_copy_of_the_store_is_kept(store: Store, tmp_path: Path) -> None:
+def test_nothing_is_copied_while_a_copy_of_the_store_is_kept(
+    store: NodeStore, tmp_path: Path
+) -> None:
     """No garbage is collected while a checkpoint shares the files, because none would be freed."""
     kept = tmp_path / "kept"
     kept.mkdir()
@@ -145,7 +147,7 @@ def test_nothing_is_copied_while_a_copy_of_the_store_is_kept(store: Store, tmp_p
     assert collect(store) > 0
 
 
-def test_a_store_closes_while_garbage_is_collected(store: Store, tmp_path: Path) -> None:
+def test_a_store_closes_while_garbage_is_collected(store: NodeStore, tmp_path: Path) -> None:
     """Closing a store waits for the running collection step, and no further step starts."""
     delete(store, *INDEXES[::2])
     worker = threading.Thread(target=collect, args=(store, 0.0))
@@ -159,7 +161,7 @@ def test_a_store_closes_while_garbage_is_collected(store: Store, tmp_path: Path)
 
 
 def test_blob_files_are_rewritten_only_during_a_collection_step(
-    store: Store, tmp_path: Path
+    store: NodeStore, tmp_path: Path
 ) -> None:
     """After a collection step, ordinary compactions no longer rewrite blob files."""
     delete(store, *INDEXES[::2])

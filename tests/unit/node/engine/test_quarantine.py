@@ -13,7 +13,7 @@ from mailraft.node.engine.errors import CorruptionError, FileDamagedError, LostW
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.options import StoreOptions
 from mailraft.node.engine.rocks import RocksBackend
-from mailraft.node.engine.store import COPY_DIRECTORY, Store
+from mailraft.node.engine.store import COPY_DIRECTORY, NodeStore
 from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 
 THREE = Configuration(1, tuple(replica_id(node, 1) for node in (1, 2, 3)))
@@ -33,7 +33,7 @@ class FakeView:
         return [(7, self._configuration)]
 
 
-def open_node_store(directory: Path, configuration: Configuration = THREE) -> Store:
+def open_node_store(directory: Path, configuration: Configuration = THREE) -> NodeStore:
     """Open a store in the way that a starting node does."""
     return open_store(directory, FakeView(configuration), StoreOptions())  # type: ignore[arg-type]
 

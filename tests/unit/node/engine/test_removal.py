@@ -20,7 +20,7 @@ from engine_machines import (
 )
 from mailraft.node.common.interfaces import Entry, EntryKind, Put
 from mailraft.node.engine import keys
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 KEY = b"\0key"
 
@@ -38,7 +38,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMac
     machine.store.close()
 
 
-def rows(store: Store, group: int) -> int:
+def rows(store: NodeStore, group: int) -> int:
     """Return the number of a group's rows in the log, body and state column families."""
     prefix = keys.U32.pack(group)
     return sum(

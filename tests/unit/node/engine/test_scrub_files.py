@@ -20,7 +20,7 @@ from mailraft.node.engine.files.scrub_files import (
     FileFingerprint,
     list_files,
 )
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 SEED, FLIPS = 7, 40
 RNG = random.Random(SEED)
@@ -30,7 +30,7 @@ RNG = random.Random(SEED)
 def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a copy of a running node's data directory, with every kind of RocksDB file."""
     directory = tmp_path_factory.mktemp("node")
-    store = Store.open(directory, cluster_id="c1", node=1)
+    store = NodeStore.open(directory, cluster_id="c1", node=1)
     store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
     for index in range(2, 300):
         entry = command(index, RNG.randbytes(700))
@@ -174,7 +174,7 @@ def test_flips_in_files_that_are_never_read_are_harmless(
     for byte, bit in list(sample_bits(next((image / "db").glob(f"{name}*")), 12)):
         copy = Path(shutil.copytree(image, tmp_path / f"{byte}-{bit}"))
         flip_bit(next((copy / "db").glob(f"{name}*")), byte, bit)
-        store = Store.open(copy, cluster_id="c1", node=1)
+        store = NodeStore.open(copy, cluster_id="c1", node=1)
         assert store.load(GROUP).last_index == 299
         assert store.view(GROUP).get(b"row-299") == b"value"
         store.close()
@@ -209,9 +209,9 @@ def test_a_store_whose_manifest_would_end_early_does_not_open(image: Path, tmp_p
         offset += 7 + int.from_bytes(data[offset + 4 : offset + 6], "little")
     flip_bit(manifest, offset + 5, 3)
     with pytest.raises(FileDamagedError):
-        Store.open(copy, cluster_id="c1", node=1)
+        NodeStore.open(copy, cluster_id="c1", node=1)
     flip_bit(manifest, offset + 5, 3)
-    Store.open(copy, cluster_id="c1", node=1).close()
+    NodeStore.open(copy, cluster_id="c1", node=1).close()
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-", "000"])
@@ -229,4 +229,4 @@ def test_flips_in_files_that_startup_reads_are_detected(
         shutil.copy(path, target)
         flip_bit(target, byte, bit)
         with pytest.raises((CorruptionError, LostWritesError)):
-            Store.open(copy, cluster_id="c1", node=1)
+            NodeStore.open(copy, cluster_id="c1", node=1)

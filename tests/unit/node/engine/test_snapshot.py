@@ -42,7 +42,7 @@ from mailraft.node.engine.snapshot import (
     SnapshotSource,
     SnapshotTotals,
 )
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 LATER = Configuration(2, INITIAL_CONFIGURATION.voters)
 
@@ -63,7 +63,7 @@ def follower(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMa
     result.store.close()
 
 
-def fill(store: Store, last: int = 40, *, seed: int = 1) -> None:
+def fill(store: NodeStore, last: int = 40, *, seed: int = 1) -> None:
     """Append and apply the entries up to `last`, each with one body."""
     draw = random.Random(seed)
     for index in range(2, last + 1):
@@ -88,7 +88,7 @@ def read_packs(source: SnapshotSource) -> tuple[list[SnapshotPack], SnapshotTota
     return packs, source.totals
 
 
-def receive(store: Store, source: SnapshotSource) -> int:
+def receive(store: NodeStore, source: SnapshotSource) -> int:
     """Receive a snapshot into a store, and return its generation, which is not live yet."""
     packs, totals = read_packs(source)
     generation = store.reserve_generation(GROUP)
@@ -105,7 +105,7 @@ def install(generation: int, applied: AppliedPosition) -> InstallSnapshot:
     return InstallSnapshot(GROUP, generation, base(applied.index, applied.term), applied.digest)
 
 
-def read_state(store: Store) -> dict[bytes, bytes]:
+def read_state(store: NodeStore) -> dict[bytes, bytes]:
     """Return all state rows of a store's group."""
     return dict(store.view(GROUP).scan(*EVERYTHING))
 

@@ -39,7 +39,7 @@ from mailraft.node.engine.errors import (
     InvalidWriteError,
 )
 from mailraft.node.engine.files.checksum import chain_digest
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 
 @pytest.fixture(params=KINDS)
@@ -51,7 +51,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMac
 
 
 @pytest.fixture
-def store(machine: StoreMachine) -> Store:
+def store(machine: StoreMachine) -> NodeStore:
     """Return the store, for a test that does not restart its machine."""
     return machine.store
 
@@ -77,7 +77,7 @@ def test_effects_and_applied_index_are_one_write(machine: StoreMachine) -> None:
         assert view.get_many([b"c\0\xff", b"b", b"a"]) == [bytes(range(256)), None, b"2"]
 
 
-def test_an_entry_is_applied_once(store: Store) -> None:
+def test_an_entry_is_applied_once(store: NodeStore) -> None:
     """An index at or below the applied index is rejected; entries without effects may be
     skipped.
     """
@@ -144,7 +144,7 @@ def test_scans_are_half_open_and_go_both_ways(machine: StoreMachine) -> None:
         assert [key for key, _ in store.view(GROUP).scan(*EVERYTHING)][-1] == keys.SHARD_RECORD
 
 
-def test_a_scan_is_pinned_to_its_start(store: Store) -> None:
+def test_a_scan_is_pinned_to_its_start(store: NodeStore) -> None:
     """A scan does not see writes made after scan() was called, even before its first pair."""
     store.write([apply(2, *(Put(b"k%d" % i, b"old") for i in range(6)))])
     view = store.view(GROUP)
@@ -156,7 +156,7 @@ def test_a_scan_is_pinned_to_its_start(store: Store) -> None:
     assert view.get(b"k0") == b"new"
 
 
-def test_many_scans_keep_their_own_ends(store: Store) -> None:
+def test_many_scans_keep_their_own_ends(store: NodeStore) -> None:
     """Scans that are open at the same time each stop at their own end key."""
     store.write([apply(2, *(Put(b"%04d" % i, b"x") for i in range(300)))])
     scans = [store.view(GROUP).scan(b"", b"%04d" % i, reverse=bool(i % 2)) for i in range(300)]

@@ -47,7 +47,7 @@ from mailraft.node.engine.errors import (
     UnknownRecordFormatError,
 )
 from mailraft.node.engine.files.checksum import entry_checksum
-from mailraft.node.engine.store import Store
+from mailraft.node.engine.store import NodeStore
 
 
 @pytest.fixture(params=KINDS)
@@ -59,7 +59,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreMac
 
 
 @pytest.fixture
-def store(machine: StoreMachine) -> Store:
+def store(machine: StoreMachine) -> NodeStore:
     """Return the store, for a test that does not restart its machine."""
     return machine.store
 
@@ -67,7 +67,7 @@ def store(machine: StoreMachine) -> Store:
 # ---- groups --------------------------------------------------------------------------------------
 
 
-def test_a_new_group_has_an_empty_log(store: Store) -> None:
+def test_a_new_group_has_an_empty_log(store: NodeStore) -> None:
     """A new replica has an empty log after entry 1 of term 0, and has not voted."""
     assert store.load(GROUP) == StoredLog(
         replica=REPLICA,
@@ -82,7 +82,7 @@ def test_a_new_group_has_an_empty_log(store: Store) -> None:
     assert not all_entries(store)
 
 
-def test_creating_the_same_group_again_changes_nothing(store: Store) -> None:
+def test_creating_the_same_group_again_changes_nothing(store: NodeStore) -> None:
     """Repeating create_group keeps the existing log."""
     store.write([append(command(2)), SaveHardState(GROUP, HardState(3, REPLICA))])
     store.create_group(GROUP, REPLICA, INITIAL_CONFIGURATION)
@@ -90,7 +90,7 @@ def test_creating_the_same_group_again_changes_nothing(store: Store) -> None:
     assert store.load(GROUP).hard_state == HardState(3, REPLICA)
 
 
-def test_another_replica_of_a_group_is_rejected(store: Store) -> None:
+def test_another_replica_of_a_group_is_rejected(store: NodeStore) -> None:
     """A group's replica cannot be replaced by one with another id or initial configuration."""
     with pytest.raises(GroupExistsError, match="group 7"):
         store.create_group(GROUP, replica_id(1, 2), INITIAL_CONFIGURATION)
@@ -108,7 +108,7 @@ def test_groups_are_listed_by_number(machine: StoreMachine) -> None:
     assert result[2] == (300, replica_id(1, 301))
 
 
-def test_an_unknown_group_is_an_error(store: Store) -> None:
+def test_an_unknown_group_is_an_error(store: NodeStore) -> None:
     """Reading or writing a group that has no replica in the store raises UnknownGroupError."""
     with pytest.raises(UnknownGroupError):
         store.load(OTHER)
@@ -121,7 +121,7 @@ def test_an_unknown_group_is_an_error(store: Store) -> None:
     assert store.load(GROUP).last_index == 1
 
 
-def test_groups_do_not_see_each_other(store: Store) -> None:
+def test_groups_do_not_see_each_other(store: NodeStore) -> None:
     """The log, bodies, state and hard state of one group are isolated from other groups."""
     store.create_group(OTHER, replica_id(1, 9), INITIAL_CONFIGURATION)
     for group in (GROUP, OTHER):
@@ -177,7 +177,7 @@ def test_bodies_of_three_mebibytes_are_stored_intact(machine: StoreMachine) -> N
     assert store.body(GROUP, 4, 0) is None
 
 
-def test_indexes_outside_the_log_return_nothing(store: Store) -> None:
+def test_indexes_outside_the_log_return_nothing(store: NodeStore) -> None:
     """A read beyond either end of the log returns only the entries that exist."""
     store.write([append(command(2), command(3), command(4))])
     log = store.log(GROUP)
@@ -189,7 +189,7 @@ def test_indexes_outside_the_log_return_nothing(store: Store) -> None:
     assert [log.term(index) for index in range(6)] == [None, None, 1, 1, 1, None]
 
 
-def test_a_byte_limited_read_returns_at_least_one_entry(store: Store) -> None:
+def test_a_byte_limited_read_returns_at_least_one_entry(store: NodeStore) -> None:
     """A read ends with the entry that reaches the byte limit, and returns at least one entry."""
     store.write([append(*(command(i, bytes(1000)) for i in range(2, 10)))])
     log = store.log(GROUP)
@@ -198,7 +198,7 @@ def test_a_byte_limited_read_returns_at_least_one_entry(store: Store) -> None:
         assert len(log.entries(2, 9, limit_bytes)) == count
 
 
-def test_a_reader_follows_the_log(store: Store) -> None:
+def test_a_reader_follows_the_log(store: NodeStore) -> None:
     """A LogReader sees appends and truncations that happen after it was created."""
     log = store.log(GROUP)
     store.write([append(command(2), command(3))])
@@ -220,7 +220,7 @@ def test_truncation_removes_entries_and_bodies_permanently(machine: StoreMachine
         assert store.body(GROUP, 7, 1) is None
 
 
-def test_truncating_beyond_the_end_changes_nothing(store: Store) -> None:
+def test_truncating_beyond_the_end_changes_nothing(store: NodeStore) -> None:
     """Truncating beyond the end of the log is not an error, and does not move the end."""
     store.write([append(command(2)), TruncateLog(GROUP, 9)])
     assert [e.index for e in all_entries(store)] == [2]
@@ -244,7 +244,7 @@ def test_entries_replaced_in_one_write_are_the_new_ones(machine: StoreMachine) -
         assert store.body(GROUP, 5, 0) is None
 
 
-def test_a_gap_or_an_overlap_in_the_log_is_rejected(store: Store) -> None:
+def test_a_gap_or_an_overlap_in_the_log_is_rejected(store: NodeStore) -> None:
     """A batch whose append would leave a gap or overwrite an entry writes nothing at all."""
     store.write([append(command(2), command(3))])
     for wrong in ((command(5),), (command(3),), (command(4), command(6))):
@@ -254,7 +254,7 @@ def test_a_gap_or_an_overlap_in_the_log_is_rejected(store: Store) -> None:
     assert store.load(GROUP).hard_state == HardState(0)
 
 
-def test_applied_entries_are_never_truncated(store: Store) -> None:
+def test_applied_entries_are_never_truncated(store: NodeStore) -> None:
     """An applied entry is committed, so it cannot be truncated."""
     store.write([append(command(2), command(3)), apply(2)])
     for from_index in (0, 1, 2):
@@ -339,7 +339,7 @@ def test_term_and_vote_survive_a_restart(machine: StoreMachine) -> None:
     assert machine.restart().load(GROUP).hard_state == HardState(5, 9)
 
 
-def test_terms_never_decrease_and_votes_never_change(store: Store) -> None:
+def test_terms_never_decrease_and_votes_never_change(store: NodeStore) -> None:
     """A lower term, or a second vote in one term, is rejected (Raft sections 5.1 and 5.2)."""
     store.write([SaveHardState(GROUP, HardState(5, 9))])
     for wrong in (HardState(4, 9), HardState(5, 8), HardState(5, 0)):
@@ -352,7 +352,7 @@ def test_terms_never_decrease_and_votes_never_change(store: Store) -> None:
 # ---- sequence numbers and closing ----------------------------------------------------------------
 
 
-def test_flush_returns_the_durable_sequence_number(store: Store) -> None:
+def test_flush_returns_the_durable_sequence_number(store: NodeStore) -> None:
     """A flush after a write returns at least the write's sequence number."""
     first = store.write([append(command(2))])
     assert store.flush() >= first
@@ -370,7 +370,7 @@ def test_sequence_numbers_continue_after_a_restart(machine: StoreMachine) -> Non
     assert machine.restart().sequence >= durable
 
 
-def test_a_closed_store_raises_a_clear_error(store: Store) -> None:
+def test_a_closed_store_raises_a_clear_error(store: NodeStore) -> None:
     """Using a log, a view or a scan of a closed store raises StoreClosedError."""
     store.write([append(command(2)), apply(2, Put(b"a", b"b"))])
     log, view = store.log(GROUP), store.view(GROUP)
@@ -388,7 +388,7 @@ def test_a_closed_store_raises_a_clear_error(store: Store) -> None:
         store.flush()
 
 
-def test_disk_space_is_known(store: Store) -> None:
+def test_disk_space_is_known(store: NodeStore) -> None:
     """Free space and the store's own size are plausible numbers of bytes."""
     usage = store.disk_usage()
     assert 0 < usage.free_bytes <= usage.total_bytes
