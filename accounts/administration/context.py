@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Self
 
@@ -11,6 +10,7 @@ from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.administration.authority import AdminAuthority
 from mailraft.accounts.administration.errors import NotPermittedError, StateConflictError
+from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient, errors
@@ -24,26 +24,26 @@ from mailraft.wire.name_search import is_hidden
 class AdminContext:
     """The caller of one request, with the settings by which the gateways interpret names.
 
-    `lock_account` is the hidden account that stores the locks of all web processes. `user` is the
-    account with which the caller has logged in. `is_protected` returns whether the control of an
-    account would give the caller more authority, so that the caller must not change it.
+    `user` is the account with which the caller has logged in. The accounts of admins can be changed
+    only with `manages_admins`, because their control would give any other caller more authority.
     """
 
     client: AsyncClient
     authority: AdminAuthority
     _: KW_ONLY
-    lock_account: str
     policy: SharingPolicy = field(default_factory=SharingPolicy)
     delimiter: RecipientDelimiter = DEFAULT_DELIMITER
     user: Account | None = None
-    is_protected: Callable[[Account], Awaitable[bool]] | None = None
+    manages_admins: bool = False
+    pinned_id: str = ""
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
         """Return a context in which any other account with this id counts as missing."""
         try:
-            return replace(self, client=self.client.for_incarnation(account_id, incarnation))
-        except (ValueError, errors.BadFieldError):
+            client = self.client.for_incarnation(account_id, incarnation)
+        except ValueError:
             raise _build_not_found_error(account_id) from None
+        return replace(self, client=client, pinned_id=account_id)
 
     def bind_client(self, account: Account) -> AsyncClient:
         """Return a client that cannot change a later account with the same id."""
@@ -77,7 +77,8 @@ class AdminContext:
         if allow_own and self.user is not None and name == self.user.account_id:
             account = await read_account(self.bind_client(self.user), name)
         elif self.can_see(name) and (account := await read_account(self.client, name)) is None:
-            entry = await self.create_resolver().find_name(name)
+            # An account with another spelling must not stand in for a pinned one that is gone.
+            entry = None if name == self.pinned_id else await self.create_resolver().find_name(name)
             if entry is not None and entry.is_account and self.can_see(entry.name):
                 account = await read_account(self.client, entry.name)
         if account is None:
@@ -88,10 +89,10 @@ class AdminContext:
         """Return an account like `find_account`, if the caller may change it now."""
         account = await self.find_account(name, allow_own=allow_own)
         is_own = allow_own and self.user is not None and name == self.user.account_id
-        if not is_own and self.is_protected is not None and await self.is_protected(account):
+        if not (is_own or self.manages_admins) and await is_admin(self.client, account.account_id):
             raise NotPermittedError(
                 f"{account.account_id} belongs to an admin, so only an admin of all domains can "
-                "change it"
+                "change it, and not with a token"
             )
         # The other account of a rename can be in a domain that the caller does not manage.
         if CopyMark.read(account) or (SourceMark.read(account) and not is_own):

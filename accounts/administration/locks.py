@@ -17,6 +17,7 @@ from typing import Final
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.client import DeleteDocument, PutDocument, errors
+from mailraft.wire.name_search import WEB_ACCOUNT
 
 PREFIX: Final = "web/locks/"
 WAIT_MAX_S: Final = 10.0
@@ -48,7 +49,7 @@ async def hold_locks(context: AdminContext, *keys: str) -> AsyncIterator[None]:
         if not may_still_commit:
             with suppress(errors.MailraftError):  # The lease expires by itself.
                 await context.client.write_documents(
-                    context.lock_account, [DeleteDocument(each, if_etag=etag) for each in names]
+                    WEB_ACCOUNT, [DeleteDocument(each, if_etag=etag) for each in names]
                 )
 
 
@@ -58,10 +59,10 @@ async def _acquire(context: AdminContext, names: Sequence[str]) -> tuple[str, fl
         expiry_ms = now_ms() + LEASE_MS
         changes = [PutDocument(each, expire_time_ms=expiry_ms, if_absent=True) for each in names]
         try:
-            return await context.client.write_documents(context.lock_account, changes), started_s
+            return await context.client.write_documents(WEB_ACCOUNT, changes), started_s
         except errors.AccountNotFoundError:
             with suppress(errors.AccountExistsError):
-                await context.client.create_account(context.lock_account)
+                await context.client.create_account(WEB_ACCOUNT)
         except errors.EtagMismatchError:
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
         await asyncio.sleep(random.uniform(0, pause_s))

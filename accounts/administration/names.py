@@ -10,7 +10,6 @@ from typing import Final
 from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
-from mailraft.accounts.addresses.rename_intents import DOMAIN_INTENT_USER
 from mailraft.accounts.administration.context import AdminContext, is_storable
 from mailraft.accounts.administration.errors import (
     AuthorityLimitError,
@@ -23,6 +22,7 @@ from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.shares.names import ANYONE
 from mailraft.wire import limits
 from mailraft.wire.addresses import MailAddress, fold, is_valid_domain
+from mailraft.wire.name_search import DOMAIN_INTENT_USER
 
 # Postfix routes by "%" and "!", "/" separates mailboxes, and "$" marks groups and hidden accounts.
 _FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9.#&'*+=?^_`{}~\x80-\U0010ffff-]")

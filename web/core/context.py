@@ -10,8 +10,11 @@ from urllib.parse import quote
 from aiohttp import web
 from multidict import MultiDict
 
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import AuthenticatedUser, AuthenticationError
+from mailraft.v1.account_pb2 import Account
 from mailraft.web.core.caller import ANONYMOUS
 from mailraft.web.core.cookies import BrowserCookies
 from mailraft.web.core.services import WebServices
@@ -49,6 +52,20 @@ class WebContext:
         if caller.account_id:
             client = client.for_incarnation(caller.account_id, caller.incarnation)
         return client.for_actor(caller.name) if caller.name else client
+
+    @property
+    def administration(self) -> AdminContext:
+        """The caller as mailraft.accounts.administration needs it, to enforce the authority."""
+        caller, options = self.caller, self.options
+        user = Account(account_id=caller.account_id, incarnation=caller.incarnation)
+        return AdminContext(
+            self.client,
+            caller.authority,
+            policy=SharingPolicy(options.domains, options.share_across_domains),
+            delimiter=self.services.addresses.delimiter,
+            user=user if caller.account_id else None,
+            manages_admins=caller.authority.is_global and not caller.token_id,
+        )
 
     def render(self, template: str, /, status: int = 200, **values: object) -> web.Response:
         """Return a page. Its template also gets `viewer`, `path`, `notice` and `csrf_token`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from functools import partial
 from http import HTTPStatus
@@ -69,8 +70,10 @@ class WebDispatcher:
         for route in routes:
             # A link checker that sends HEAD must not use up a one-time link.
             has_head = route.method == "GET" and route.read_only
+            # By default, a variable does not match braces, which a name can contain.
+            path = re.sub(r"\{(\w+)\}", r"{\1:[^/]+}", route.path)
             for method in ("GET", "HEAD") if has_head else (route.method,):
-                self.application.router.add_route(method, route.path, partial(self._serve, route))
+                self.application.router.add_route(method, path, partial(self._serve, route))
 
     async def _serve(self, route: WebRoute | None, request: web.Request) -> web.StreamResponse:
         options, metrics = self._services.options, self._services.metrics

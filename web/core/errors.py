@@ -10,6 +10,11 @@ from typing import Final
 
 from aiohttp import web
 
+from mailraft.accounts.administration.errors import (
+    InvalidValueError,
+    NotPermittedError,
+    StateConflictError,
+)
 from mailraft.common.errors import ClusterError, ExitCode
 from mailraft.gateway.auth.logins import AuthenticationError
 from mailraft.wire import errors
@@ -18,6 +23,11 @@ log = logging.getLogger(__name__)
 
 _RETRY: Final = {"Retry-After": "5"}
 _STATUS_BY_EXIT_CODE: Final = {ExitCode.USAGE: 400, ExitCode.NOT_FOUND: 404, ExitCode.FAILED: 409}
+_STATUS_BY_REFUSAL: Final = {
+    NotPermittedError: 403,
+    StateConflictError: 409,
+    InvalidValueError: 422,
+}
 _ROUTER_DETAILS: Final = {
     404: "There is nothing at this address.",
     405: "This address does not accept the method of the request.",
@@ -62,12 +72,19 @@ def convert_error(error: Exception) -> WebError:
         case AuthenticationError():
             return _convert_login_error(error)
         case ClusterError():
-            status = _STATUS_BY_EXIT_CODE.get(error.exit_code, 503)
-            return WebError(status, error.message, _RETRY if status == 503 else None)
+            return _convert_refusal(error)
         case errors.MailraftError() | TimeoutError():
             return _convert_store_error(error)
     log.error("a request has failed unexpectedly", exc_info=error)
     return WebError(500, "An internal error has occurred. The server's log has the details.")
+
+
+def _convert_refusal(error: ClusterError) -> WebError:
+    for kind, status in _STATUS_BY_REFUSAL.items():
+        if isinstance(error, kind):
+            return WebError(status, error.message, code=error.reason)
+    status = _STATUS_BY_EXIT_CODE.get(error.exit_code, 503)
+    return WebError(status, error.message, _RETRY if status == 503 else None)
 
 
 def _convert_login_error(error: AuthenticationError) -> WebError:

@@ -103,10 +103,10 @@ class WebRecordStore:
         *,
         expire_time_ms: int = 0,
         if_etag: str | None = None,
-    ) -> None:
-        """Create a record, or replace the one with `if_etag`. Raises EtagMismatchError.
+    ) -> str:
+        """Create a record, or replace the one with `if_etag`, and return the new etag.
 
-        The record can be read only under the same account, name and `binding`.
+        It can be read only under the same account, name and `binding`. Raises EtagMismatchError.
         """
         now_ms = self.now_ms()
         stored = {"value": value, "write_time_ms": now_ms, "expire_time_ms": expire_time_ms}
@@ -124,6 +124,7 @@ class WebRecordStore:
                 f"the clock of this host is {delay_ms // 1000} s behind that of the cluster",
                 "synchronize the clocks, and try again",
             )
+        return etag
 
     async def delete(self, account_id: str, name: str, if_etag: str | None = None) -> None:
         """Delete a record if it exists. With `if_etag`, raise EtagMismatchError if it does not."""

@@ -1,0 +1,66 @@
+"""Forwarding without a copy changes where mail goes, but loses no mail and changes no login."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from mailraft.accounts.administration import accounts
+from mailraft.accounts.administration.authority import NO_AUTHORITY
+from mailraft.accounts.administration.errors import InvalidValueError
+from mailraft.accounts.administration.forwarding import get_forwarding, set_forwarding
+from mailraft.accounts.aliases import table
+
+ANN, BOB, EVE, AWAY = "ann@mine.test", "bob@mine.test", "eve@other.test", "ann@example.net"
+
+
+async def route(admin, address):
+    """Return the accounts and external addresses that get a message through Postfix and LMTP."""
+    resolver, reached = admin.create_resolver(), []
+    for each in await resolver.expand_alias(address) or [address]:
+        reached += [found.account_id for found in await resolver.resolve(each)] or [each]
+    return sorted(reached)
+
+
+async def test_each_recipient_gets_one_copy(admin):
+    """Local and external targets work with and without a copy, and the login stays the user's."""
+    resolver = admin.create_resolver()
+    for targets in ([AWAY], [BOB], [AWAY, BOB]):
+        for keep_copy in (True, False):
+            await set_forwarding(admin, ANN, targets, keep_copy=keep_copy)
+            assert await get_forwarding(admin, ANN) == (tuple(targets), keep_copy)
+            assert await route(admin, ANN) == sorted(targets + [ANN] * keep_copy)
+            assert await resolver.find_login_account(ANN) == ANN
+            assert ANN in await resolver.find_senders(ANN)
+    assert await table.list_aliases(admin.client) == [(ANN, [AWAY, BOB])]
+    await table.set_alias(admin.client, ANN, [ANN, AWAY])
+    assert await route(admin, ANN) == [AWAY, ANN]
+
+
+async def test_mail_is_stored_if_it_cannot_be_forwarded(admin, client):
+    """A late change, a loop and a deleted target all leave the message in an account."""
+    resolver = admin.create_resolver()
+    await set_forwarding(admin, ANN, [AWAY], keep_copy=False)
+    assert await resolver.find_destinations(ANN) == ((ANN, ""),)  # Postfix has queued it earlier.
+    await set_forwarding(admin, ANN, [BOB], keep_copy=False)
+    await set_forwarding(admin, BOB, [ANN], keep_copy=False)
+    await client.set_alias("list@mine.test", [ANN, EVE])
+    assert await resolver.find_destinations("list@mine.test") == ((ANN, ""), (EVE, ""))
+    await accounts.delete_account(admin, BOB)
+    assert await get_forwarding(admin, ANN) == ((), True)
+    assert await route(admin, ANN) == [ANN]
+
+
+async def test_a_user_does_not_replace_the_alias_of_an_admin(admin, client):
+    """The alias and the forwarding both apply, and the user is told about the alias."""
+    user = replace(admin, authority=NO_AUTHORITY, user=await client.get_account("bare"))
+    for target in ("Bare@mine.test", "@example.net", "bob", "a@b, c@d", "a@b\nc@d"):
+        with pytest.raises(InvalidValueError):
+            await set_forwarding(user, "bare", [target])
+    await client.set_alias("bare@mine.test", ["bare@mine.test", BOB])
+    (warning,) = await set_forwarding(user, "bare", [AWAY], keep_copy=False)
+    assert "an admin has set an alias" in warning
+    assert await route(admin, "bare@mine.test") == [AWAY, BOB]
+    await set_forwarding(user, "bare", [])
+    assert await route(admin, "bare@mine.test") == ["bare", BOB]

@@ -1,0 +1,1 @@
+"""The provisioning API, and the endpoint that Roundcube calls."""
