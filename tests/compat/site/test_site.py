@@ -54,7 +54,7 @@ def test_a_search_needs_no_other_host(origin, tmp_path):
         result.click()
         browser.wait_for_text("#mailraftscrubbehind", "MailraftScrubBehind")
         page.emulate_media(color_scheme="dark")
-        page.goto(f"{origin}/docs/cold-storage.html#set-it-up", wait_until="networkidle")
+        page.goto(f"{origin}/docs/figures.html", wait_until="networkidle")
         page.screenshot(path=build_site.DIRECTORY / "dark.png")
     assert any(url.endswith("search.json") for url in requests)
     assert [url for url in requests if not url.removeprefix("blob:").startswith(f"{origin}/")] == []
