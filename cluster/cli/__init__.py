@@ -26,6 +26,7 @@ COMMANDS = {
     "node": ("mailraft.cluster.cli.operate.node", "app", START),
     "router": ("mailraft.cluster.cli.start.processes", "router", START),
     "gateway": ("mailraft.cluster.cli.start.processes", "gateway", START),
+    "web": ("mailraft.cluster.cli.start.processes", "web", START),
     "account": ("mailraft.cluster.cli.mail.account", "app", MAIL),
     "alias": ("mailraft.cluster.cli.mail.alias", "aliases", MAIL),
     "share": ("mailraft.cluster.cli.mail.share", "app", MAIL),
@@ -64,7 +65,13 @@ COMMANDS = {
     "version": ("mailraft.cluster.cli.observe.status", "version", OTHERS),
 }
 # The pyproject.toml extras that a subcommand requires. All others require only "cli".
-EXTRAS = {"up": "cli,node", "node": "cli,node", "router": "cli,router", "gateway": "cli"}
+EXTRAS = {
+    "up": "cli,node",
+    "node": "cli,node",
+    "router": "cli,router",
+    "gateway": "cli",
+    "web": "web",
+}
 
 
 def main() -> None:

@@ -3,13 +3,13 @@
     DIR/map.json            the cluster map as of the last start or the last added node
     DIR/certs/              the CA and the certificates, unless the cluster is insecure
     DIR/n1/, n2/, ...       node.toml and data/; a node without data/ is not started
-    DIR/router/router.toml, DIR/gateway/gateway.toml
+    DIR/router/router.toml, DIR/gateway/gateway.toml, DIR/web/web.toml
     DIR/cold.toml, cold.key the bucket and the key for cold storage, if it is used
     DIR/logs/*.log          one log per process
     DIR/run.json            process IDs and addresses; exists only while running
     DIR/lock                held while running, so that only one cluster uses DIR
 
-The processes are the same `mailraft node`, `router` and `gateway` that run in production.
+The processes are the same `mailraft node`, `router`, `gateway` and `web` that run in production.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import os
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -35,9 +36,9 @@ from mailraft.cluster.errors import (
     NotReadyError,
     SettingsError,
 )
-from mailraft.cluster.local import cold_storage, ports, runfile
+from mailraft.cluster.local import cold_storage, ports, runfile, web
 from mailraft.cluster.local.child import ChildProcess
-from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.ops.certs import authority, web_key
 from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.process import settings
@@ -45,6 +46,7 @@ from mailraft.cluster.process.log_level import LogLevel
 from mailraft.common import private_files
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2
+from mailraft.web.endpoints import MailProtocol
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 DEFAULT_NODES = 3
@@ -94,6 +96,7 @@ class LocalOptions:
         cold_url: The bucket for cold storage. If empty, that of the previous run is used, if any.
         cold_key_file: The key file for cold storage. None uses that of the previous run, or
             creates one.
+        web_port: The port of the web process; 0 picks a free one, and None starts no web process.
     """
 
     nodes: int | None = None
@@ -110,6 +113,7 @@ class LocalOptions:
     witnesses: int | None = None
     cold_url: str = ""
     cold_key_file: Path | None = None
+    web_port: int | None = None
 
 
 class LocalCluster:
@@ -129,6 +133,7 @@ class LocalCluster:
         self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
         self.sieve_address = ""  # Empty if the gateway does not serve ManageSieve.
         self.pop3_address = ""  # Empty if the gateway does not serve POP3.
+        self.web_url = ""  # Empty if there is no web process.
         self._lock: int | None = None
         # The addresses that are not in the cluster map, by process name and setting.
         self._extra_addresses: dict[tuple[str, str], str] = {}
@@ -136,6 +141,7 @@ class LocalCluster:
         self.cold_settings: dict[str, str] = {}  # Empty if the nodes have no bucket.
         self._router: ChildProcess | None = None
         self._gateway: ChildProcess | None = None
+        self._web: ChildProcess | None = None
         self._node_pool: NodePool | None = None  # The channels to all processes.
 
     @property
@@ -180,6 +186,19 @@ class LocalCluster:
             insecure=self.certs_folder is None,
             deadline_s=deadline_s,
         )
+
+    async def create_login_link(self) -> str:
+        """Return a link that logs in an admin once. Raises ClusterError or MailraftError."""
+        from mailraft.web.records.links import create_login_link
+
+        key = web_key.read((self.certs_folder or self.folder / "web") / web_key.FILE_NAME)
+        async with AsyncClient(
+            self.router_address,
+            certs=self.certs_folder,
+            name="admin",
+            insecure=self.options.insecure,
+        ) as client:
+            return await create_login_link(client, key, self.web_url)
 
     def address_of(self, node: int) -> str:
         return next(each.address for each in self.map.nodes if each.id == node)
@@ -237,14 +256,19 @@ class LocalCluster:
         if self.options.imap_port is not None or self.options.lmtp_port is not None:
             self._gateway = self._make_gateway()
             self._gateway.start()
+        if self.options.web_port is not None:
+            self._web = self._make_web()
+            self._web.start()
+        else:  # `mailraft doctor` would expect the process of an earlier run.
+            (self.folder / "web/web.toml").unlink(missing_ok=True)
         self._write_run_file()
 
     async def stop(self) -> None:
-        """Stop the gateway, the router and then the nodes, killing any that do not exit in time."""
+        """Stop all processes, the nodes last, and kill any that do not exit in time."""
         if self._node_pool is not None:
             await self._node_pool.close()
             self._node_pool = None
-        for frontend in (self._gateway, self._router):
+        for frontend in (self._web, self._gateway, self._router):
             if frontend is not None:
                 frontend.terminate()
                 await frontend.wait_stopped(STOP_DEADLINE_S)
@@ -378,7 +402,10 @@ class LocalCluster:
     def children(self) -> list[ChildProcess]:
         """Return the processes that should be running, which excludes nodes that exited cleanly."""
         nodes = [child for child in self._nodes.values() if child.exit_status != 0]
-        return [*nodes, *(each for each in (self._router, self._gateway) if each is not None)]
+        return [
+            *nodes,
+            *(each for each in (self._router, self._gateway, self._web) if each is not None),
+        ]
 
     def _running_nodes(self) -> list[int]:
         return [node for node, child in self._nodes.items() if child.running]
@@ -391,6 +418,8 @@ class LocalCluster:
             return "the router does not respond"
         if self.lmtp_address and not ports.accepts(split_address(self.lmtp_address)[1]):
             return "the gateway does not respond"  # The gateway opens its LMTP listener last.
+        if self.web_url and not ports.accepts(int(self.web_url.rpartition(":")[2])):
+            return "the web process does not respond"
         unreachable = [str(node) for node in nodes if node not in maps]
         if unreachable:
             return f"no response from node {', '.join(unreachable)}"
@@ -538,16 +567,18 @@ class LocalCluster:
                 )
 
     def metrics_address(self, name: str) -> str:
-        """Return the HOST:PORT of /metrics for the process n1, n2, ..., router or gateway."""
+        """Return the HOST:PORT of /metrics for the process n1, n2, ..., router, gateway or web."""
         return self._get_extra_address(name, "metrics_address")
 
     def peer_address(self, node: int) -> str:
         """Return the HOST:PORT on which a node accepts Raft messages from other nodes."""
         return self._get_extra_address(f"n{node}", "peer_address")
 
-    def _get_extra_address(self, name: str, setting: str) -> str:
+    def _get_extra_address(self, name: str, setting: str, wanted_port: int | None = None) -> str:
         if (name, setting) not in self._extra_addresses:
-            [port] = ports.choose(1, in_use=self._list_used_ports())
+            # The port may belong to another server, or to a cluster that is starting as well.
+            preferred = [wanted_port] if wanted_port and ports.claim(wanted_port) else []
+            [port] = ports.choose(1, preferred=preferred, in_use=self._list_used_ports())
             self._extra_addresses[name, setting] = f"{ports.LOOPBACK}:{port}"
         return self._extra_addresses[name, setting]
 
@@ -594,16 +625,9 @@ class LocalCluster:
         directory = self.folder / "gateway"
         directory.mkdir(mode=0o700, exist_ok=True)
         metrics_address = self.metrics_address("gateway")
-        used_ports = self._list_used_ports()
-
-        def choose_address(requested_port: int | None) -> str:
-            # The port may belong to another server, or to a cluster that is starting as well.
-            preferred = [requested_port] if requested_port and ports.claim(requested_port) else []
-            used_ports.extend(ports.choose(1, preferred=preferred, in_use=used_ports))
-            return f"{ports.LOOPBACK}:{used_ports[-1]}"
-
-        self.imap_address = choose_address(self.options.imap_port)
-        self.lmtp_address = choose_address(self.options.lmtp_port)
+        choose_address = partial(self._get_extra_address, "gateway")
+        self.imap_address = choose_address("imap_address", self.options.imap_port)
+        self.lmtp_address = choose_address("lmtp_address", self.options.lmtp_port)
         values: dict[str, str | int | float | bool | Path] = {
             "server": self.router_address,
             "name": "localhost",
@@ -618,10 +642,12 @@ class LocalCluster:
             "stop_grace_s": 0.0,
         }
         if self.options.sieve_port is not None:
-            self.sieve_address = choose_address(self.options.sieve_port)
+            self.sieve_address = choose_address("managesieve_address", self.options.sieve_port)
             values["managesieve_address"] = self.sieve_address
         if self.options.pop3_port is not None:
-            self.pop3_address = values["pop3_address"] = choose_address(self.options.pop3_port)
+            self.pop3_address = values["pop3_address"] = choose_address(
+                "pop3_address", self.options.pop3_port
+            )
         if self.options.insecure:
             values["insecure"] = True
         else:
@@ -631,6 +657,31 @@ class LocalCluster:
         settings.dump(directory / "gateway.toml", values)
         arguments = ("gateway", "--config", str(directory / "gateway.toml"))
         return ChildProcess("gateway", arguments, self.logs_folder / "gateway.log")
+
+    def _make_web(self) -> ChildProcess:
+        directory = self.folder / "web"
+        directory.mkdir(mode=0o700, exist_ok=True)
+        address = self._get_extra_address("web", "listen_address", self.options.web_port)
+        self.web_url = f"http://{address}"
+        addresses = {
+            MailProtocol.IMAP: self.imap_address,
+            MailProtocol.POP3: self.pop3_address,
+            MailProtocol.MANAGESIEVE: self.sieve_address,
+        }
+        values = web.prepare_keys(directory, self.certs_folder) | {
+            "server": self.router_address,
+            "listen_address": address,
+            "mail_endpoints": web.list_endpoints(addresses),
+            "metrics_address": self.metrics_address("web"),
+            "audit_file": Path("audit.jsonl"),
+            "log_addresses": True,
+            "log_level": self.options.log_level,
+            "log_format": "json",
+            "stop_grace_s": STOP_GRACE_S,
+        }
+        settings.dump(directory / "web.toml", values)
+        arguments = ("web", "--config", str(directory / "web.toml"))
+        return ChildProcess("web", arguments, self.logs_folder / "web.log")
 
     def _write_run_file(self) -> None:
         assert self._router is not None

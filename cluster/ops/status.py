@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 from mailraft.cluster.errors import ClusterError, ExitCode
@@ -98,11 +98,15 @@ class ClusterStatus:
         return {each.node.id: each.node.name for each in self.reply.nodes}
 
 
-async def fetch_cluster_status(server: str, credentials: AnyCredentials) -> ClusterStatus:
+async def fetch_cluster_status(
+    server: str, credentials: AnyCredentials, fallbacks: Sequence[str] = ()
+) -> ClusterStatus:
     """Fetch the cluster status from the leader of the meta group, or from each node if there is
     none.
     """
-    async with AdminClient(server, credentials, deadline_s=OVERVIEW_DEADLINE_S) as operator:
+    async with AdminClient(
+        server, credentials, deadline_s=OVERVIEW_DEADLINE_S, fallbacks=fallbacks
+    ) as operator:
         try:
             return ClusterStatus(await operator.status())
         except (errors.UnavailableError, errors.TimedOutError) as error:

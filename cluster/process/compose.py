@@ -1,4 +1,4 @@
-"""The composition root: builds a node, router or gateway from its settings and runs it.
+"""The composition root: builds a process from its settings and runs it.
 
 On SIGTERM, SIGINT or SIGHUP, the process shuts down cleanly within a bounded time and exits with
 status 0.
@@ -31,8 +31,9 @@ from mailraft.cluster.process.settings import (
     ProcessSettings,
     RouterSettings,
     ServerSettings,
+    WebSettings,
 )
-from mailraft.cluster.process.settings.fields import require_extra
+from mailraft.cluster.process.settings.fields import find_missing_web_module, require_extra
 from mailraft.wire import tracing
 from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
 from mailraft.wire.server.access import Role
@@ -51,7 +52,7 @@ log = structlog.get_logger(__name__)
 
 
 class ManagedServer(Protocol):
-    """The interface through which the composition root runs a node, a router or a gateway."""
+    """The interface through which the composition root runs each kind of process."""
 
     @property
     def failed(self) -> asyncio.Future[None]:
@@ -98,6 +99,16 @@ def run_gateway(settings: GatewaySettings) -> int:
     return _run(_serve(lambda: GatewayProcess(settings, certificate, key), settings))
 
 
+def run_web(settings: WebSettings) -> int:
+    """Run a web process until it receives a stop signal, and return the exit status."""
+    check_extras(settings)
+    key = _configure_logs(settings, process="web")
+    from mailraft.cluster.process.web import WebProcess
+
+    credentials = load_credentials(settings)
+    return _run(_serve(lambda: WebProcess(settings, credentials, key), settings))
+
+
 def _configure_logs(settings: ProcessSettings, **context: str | int) -> bytes:
     """Configure logging and return the key with which account names are hashed in logs."""
     level, log_format = settings.log_level, settings.log_format
@@ -127,6 +138,8 @@ def check_extras(settings: ProcessSettings) -> None:
             require_extra("node", module, "node", "a storage node")
         if settings.cold_url:
             require_extra("cold_url", "obstore", "s3", "cold storage")
+    if isinstance(settings, WebSettings) and (missing := find_missing_web_module()):
+        raise SettingsError(f"the web process needs {missing}", "pip install 'mailraft[web]'")
     if settings.trace_address is not None:
         try:
             importlib.import_module("mailraft.cluster.process.traces")
@@ -137,7 +150,9 @@ def check_extras(settings: ProcessSettings) -> None:
 
 
 def get_identity(settings: ProcessSettings) -> str:
-    """Return node-NUMBER, router or gateway."""
+    """Return node-NUMBER, router, gateway or web."""
+    if isinstance(settings, WebSettings):
+        return "web"
     if isinstance(settings, NodeSettings):
         return f"node-{settings.node}"
     return "gateway" if isinstance(settings, GatewaySettings) else "router"
@@ -158,6 +173,12 @@ def load_credentials(settings: ProcessSettings) -> AnyCredentials:
                 f"create it: mailraft certs init --dir {directory}",
             )
     authority.check(directory, name)
+    # With a stronger role, whoever takes over a web process could read all mail.
+    if isinstance(settings, WebSettings) and authority.read_role(directory, name) is not Role.WEB:
+        raise SettingsError(
+            f"bad setting certs_folder: {directory / name}.pem does not have the role web",
+            "run `mailraft certs issue NAME --role web`, and set `certificate` to that name",
+        )
     return Credentials(directory, name)
 
 
@@ -349,8 +370,7 @@ async def _export_traces(settings: ProcessSettings) -> AsyncIterator[None]:
         return
     from mailraft.cluster.process import traces
 
-    kind = "gateway" if isinstance(settings, GatewaySettings) else "router"
-    service = f"mailraft-{getattr(settings, 'node', kind)}"
+    service = f"mailraft-{get_identity(settings).removeprefix('node-')}"
     provider = traces.create_provider(settings.trace_address, settings.trace_share, service)
     tracing.enable(provider)
     try:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import UTC
-from functools import partial
 from ipaddress import ip_network
 from zoneinfo import ZoneInfo
 
@@ -14,6 +13,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process.frontend import choose_pseudonyms, load_server_tls
 from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.process_metrics import MailCertificateCollector
 from mailraft.cluster.process.settings import GatewaySettings
@@ -22,7 +22,6 @@ from mailraft.cluster.process.settings.gateway.postfix import parse_quota_grace
 from mailraft.cluster.process.sieve_settings import build_sieve_limits, build_sieve_settings
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.quota_grace import QuotaGrace
-from mailraft.gateway.common.tls import CertificateLoadError, ServerTls
 from mailraft.gateway.filtering.global_scripts import (
     GlobalScriptError,
     GlobalScripts,
@@ -99,7 +98,7 @@ class GatewayProcess:
             registry=registry,
             audit=self._audit_login,
             logins=build_login_options(settings),
-            mail_log=MailLog(_choose_pseudonyms(settings, log_key)),
+            mail_log=MailLog(choose_pseudonyms(settings, log_key)),
             reuse_port=settings.reuse_port,
             proxy=ProxyPolicy(
                 [ip_network(each) for each in settings.proxy_protocol_networks],
@@ -139,27 +138,6 @@ class GatewayProcess:
         self._audit.record(AuditEntry(method, caller, attempt.peer, denial_reason, account))
 
 
-def load_server_tls(settings: GatewaySettings) -> ServerTls | None:
-    """Load the TLS certificates for mail clients, or return None if none is configured.
-
-    Raises SettingsError if a certificate or key cannot be loaded.
-    """
-    if settings.tls_certificate is None or settings.tls_key is None:
-        return None
-    others = [(each.certificate, each.key) for each in settings.tls_certificates]
-    try:
-        return ServerTls(settings.tls_certificate, settings.tls_key, others)
-    except CertificateLoadError as error:
-        is_default = error.path == settings.tls_certificate
-        setting = "tls_certificate" if is_default else "tls_certificates"
-        raise SettingsError(f"bad setting {setting}: {error}") from error
-
-
-def _choose_pseudonyms(settings: GatewaySettings, log_key: bytes) -> Callable[[str], str] | None:
-    """Return the function that replaces names in the log, or None if they are logged."""
-    return None if settings.log_addresses else partial(pseudonymize, key=log_key)
-
-
 def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> FilterOptions:
     """Compile the global Sieve scripts. Raises SettingsError if one of them is not valid."""
     sources = GlobalScriptSources(
@@ -179,7 +157,7 @@ def load_filter_options(settings: GatewaySettings, log_key: bytes = b"") -> Filt
         build_sieve_limits(settings),
         build_sieve_settings(settings),
         cache_bytes=settings.sieve_cache_bytes,
-        log_name=_choose_pseudonyms(settings, log_key) or str,
+        log_name=choose_pseudonyms(settings, log_key) or str,
         mailbox_autocreate=settings.lda_mailbox_autocreate,
         mailbox_autosubscribe=settings.lda_mailbox_autosubscribe,
     )

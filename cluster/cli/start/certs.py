@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.output import Output, OutputOption, emit, print_result, report_errors
-from mailraft.cluster.ops.certs import authority
+from mailraft.cluster.ops.certs import authority, web_key
 from mailraft.cluster.ops.certs.authority import Step
 from mailraft.wire.server.access import Role
 
@@ -45,7 +45,8 @@ def init(
 ) -> None:
     """Create a certificate authority and any missing certificates.
 
-    Keep ca.key secret.
+    Keep ca.key secret. The command also creates the web key web.secret, which only web processes
+    need.
 
     Example: mailraft certs init --dir certs --nodes 3 --host mail.example.org
     """
@@ -53,6 +54,8 @@ def init(
         created = authority.ensure(
             folder, authority.list_required_names(range(1, nodes + 1)), hosts=host, dry_run=dry_run
         )
+        if web_key.ensure(folder, dry_run=dry_run):
+            created.append(web_key.FILE_NAME)
     line = (
         f"created in {folder}: {', '.join(created)}"
         if created
@@ -167,7 +170,8 @@ def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Ou
             each.role,
             each.days_left(now),
             each.sha256[:16],
-            ",".join(each.accounts) or "all" * (each.role in (Role.SERVICE, Role.GATEWAY)),
+            ",".join(each.accounts)
+            or "all" * (each.role in (Role.SERVICE, Role.GATEWAY, Role.WEB)),
             ",".join(each.hosts),
         )
         for each in certificates

@@ -20,10 +20,7 @@ from mailraft.common.private_files import check_writable
 
 if TYPE_CHECKING:
     from mailraft.cluster.process.settings import (
-        GatewaySettings,
-        NodeSettings,
         ProcessSettings,
-        RouterSettings,
     )
     from mailraft.v1 import cluster_pb2
 
@@ -38,6 +35,7 @@ class ProcessKind(enum.StrEnum):
     NODE = "node"
     ROUTER = "router"
     GATEWAY = "gateway"
+    WEB = "web"
 
 
 @app.command()
@@ -182,24 +180,32 @@ def _parse_node(text: str, *, witness: bool = False) -> cluster_pb2.Node:
     )
 
 
-def _get_settings_class(kind: ProcessKind) -> type[NodeSettings | RouterSettings | GatewaySettings]:
-    from mailraft.cluster.process.settings import GatewaySettings, NodeSettings, RouterSettings
+def _get_settings_class(kind: ProcessKind) -> type[ProcessSettings]:
+    from mailraft.cluster.process.settings import (
+        GatewaySettings,
+        NodeSettings,
+        RouterSettings,
+        WebSettings,
+    )
 
-    kinds: dict[ProcessKind, type[NodeSettings | RouterSettings | GatewaySettings]] = {
+    kinds: dict[ProcessKind, type[ProcessSettings]] = {
         ProcessKind.NODE: NodeSettings,
         ProcessKind.ROUTER: RouterSettings,
         ProcessKind.GATEWAY: GatewaySettings,
+        ProcessKind.WEB: WebSettings,
     }
     return kinds[kind]
 
 
 def _format_summary(loaded: ProcessSettings) -> str:
-    from mailraft.cluster.process.settings import NodeSettings, ServerSettings
+    from mailraft.cluster.process.settings import NodeSettings, ServerSettings, WebSettings
 
     if isinstance(loaded, NodeSettings):
         return f"node n={loaded.node} listen {loaded.listen_address} data {loaded.data_dir}"
     if isinstance(loaded, ServerSettings):
         return f"router listen {loaded.listen_address} map {loaded.map_file}"
+    if isinstance(loaded, WebSettings):
+        return f"web listen {loaded.listen_address} url {loaded.url}"
     return "gateway"
 
 

@@ -1,4 +1,4 @@
-"""The commands `mailraft node`, `router` and `gateway`, which run one process in the foreground."""
+"""The commands `mailraft node`, `router`, `gateway` and `web`, which each run one process."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
         NodeSettings,
         ProcessSettings,
         RouterSettings,
+        WebSettings,
     )
 
 ConfigOption = Annotated[
@@ -75,6 +76,25 @@ def gateway(config: ConfigOption = None, with_parent: ParentOption = False) -> N
         return compose.run_gateway(loaded)
 
     _run(settings.GatewaySettings, config, with_parent, run)
+
+
+def web(config: ConfigOption = None, with_parent: ParentOption = False) -> None:
+    """Serve the web pages and the provisioning API until SIGTERM or Ctrl-C.
+
+    Example: mailraft web --config /etc/mailraft-web/web.toml
+    """
+    from mailraft.cluster.process import settings
+    from mailraft.cluster.process.settings.fields import find_missing_web_module
+
+    if missing := find_missing_web_module():  # Report this before any error in the settings.
+        raise ModuleNotFoundError(name=missing)
+
+    def run(loaded: WebSettings) -> int:
+        from mailraft.cluster.process import compose
+
+        return compose.run_web(loaded)
+
+    _run(settings.WebSettings, config, with_parent, run)
 
 
 def _run(kind: type[S], config: Path | None, with_parent: bool, run: Callable[[S], int]) -> None:

@@ -14,7 +14,7 @@ import typer
 
 from mailraft.cluster.cli.connect import LOCAL_DIRECTORY
 from mailraft.cluster.cli.output import Output, OutputOption, emit_json, report_errors
-from mailraft.cluster.errors import NotReadyError, SettingsError
+from mailraft.cluster.errors import ClusterError, NotReadyError, SettingsError
 from mailraft.cluster.process.log_level import LogLevel
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 
 DEFAULT_PORT = 7400
-IMAP_PORT, POP3_PORT, LMTP_PORT, SIEVE_PORT = 1143, 1110, 2424, 4190
+IMAP_PORT, POP3_PORT, LMTP_PORT, SIEVE_PORT, WEB_PORT = 1143, 1110, 2424, 4190, 8400
 POLL_INTERVAL_S = 0.5
 # A process that exits is restarted, unless the restarts become too frequent.
 RESTART_DELAY_S = 2.0
@@ -71,6 +71,10 @@ def up(
     pop3_port: Annotated[
         int, typer.Option(min=0, max=65_535, help="POP3 port; 0 picks a free one.")
     ] = POP3_PORT,
+    web_port: Annotated[
+        int, typer.Option(min=0, max=65_535, help="Port of the web pages; 0 picks a free one.")
+    ] = WEB_PORT,
+    no_web: Annotated[bool, typer.Option("--no-web", help="Start no web process.")] = False,
     smtp_relay: Annotated[
         str,
         typer.Option(
@@ -97,16 +101,20 @@ def up(
 ) -> None:
     """Run a local cluster until Ctrl-C.
 
-    Starts the nodes, a router, and a gateway for mail clients (IMAP, POP3 and ManageSieve) and mail
-    servers (LMTP). A gateway port that is taken is replaced by a free one. The data is kept in
-    --dir between runs.
+    Starts the nodes, a router, a gateway for mail clients (IMAP, POP3 and ManageSieve) and mail
+    servers (LMTP), and the web pages if the extra `web` is installed. A gateway or web port that is
+    taken is replaced by a free one. The data is kept in --dir between runs.
 
     Example: mailraft up --nodes 3 --port 7400
     """
     from mailraft.cluster.local.cluster import LocalOptions
+    from mailraft.cluster.process.settings.fields import find_missing_web_module
 
     if find_spec("rocksdict") is None:  # Report this here rather than in a node's log.
         raise ModuleNotFoundError(name="rocksdict")
+    if not no_web and (missing := find_missing_web_module()):
+        no_web = True
+        typer.echo(f"note: the web pages need {missing}: install mailraft[web]", err=True)
     with report_errors(output):
         options = LocalOptions(
             nodes=nodes,
@@ -123,6 +131,7 @@ def up(
             smtp_relay=_check_relay(smtp_relay),
             cold_url=cold_url,
             cold_key_file=cold_key_file,
+            web_port=None if no_web else web_port,
         )
         asyncio.run(_run(folder, options, output))
 
@@ -172,7 +181,8 @@ async def _run(directory: Path, options: LocalOptions, output: Output) -> None:
                     err=True,
                 )
             else:
-                _print_banner(cluster, directory, time.monotonic() - start_s, output)
+                link = await _create_login_link(cluster)
+                _print_banner(cluster, directory, link, time.monotonic() - start_s, output)
             await _supervise(cluster, stop)
         for task in (waiting, ready):
             task.cancel()
@@ -183,7 +193,20 @@ async def _run(directory: Path, options: LocalOptions, output: Output) -> None:
         typer.echo("stopped; the data is kept in " + str(directory), err=True)
 
 
-def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, output: Output) -> None:
+async def _create_login_link(cluster: LocalCluster) -> str:
+    """Return a one-time link for an admin, or "" if there is none, which mail does not need."""
+    from mailraft.wire.errors import MailraftError
+
+    try:
+        return await cluster.create_login_link() if cluster.web_url else ""
+    except (ClusterError, MailraftError) as error:
+        typer.echo(f"note: cannot create a login link for the web pages: {error}", err=True)
+        return ""
+
+
+def _print_banner(
+    cluster: LocalCluster, directory: Path, link: str, elapsed_s: float, output: Output
+) -> None:
     address = cluster.router_address
     started = [node for node in cluster.nodes if node not in cluster.left_out]
     if output is Output.JSON:
@@ -194,6 +217,8 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
                 "pop3": cluster.pop3_address,
                 "lmtp": cluster.lmtp_address,
                 "managesieve": cluster.sieve_address,
+                "web": cluster.web_url,
+                "web_login": link,
                 "certs": str(cluster.certs_folder or ""),
                 "nodes": {
                     each.name: each.address for each in cluster.map.nodes if each.id in started
@@ -218,6 +243,9 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
         security += f", or STARTTLS (trust {directory}/certs/ca.pem)"
     cold_url = cluster.cold_settings.get("cold_url")
     cold_line = f"  cold storage    {cold_url} (see mailraft cold status)\n" if cold_url else ""
+    web_lines = f"  web pages       Web at {cluster.web_url}\n" if cluster.web_url else ""
+    if link:
+        web_lines += f"                  log in once as an admin: {link}\n"
     typer.echo(
         f"ready after {elapsed_s:.1f} s: {counts}, router at {address}\n"
         f"  data and logs   {directory}\n"
@@ -229,7 +257,7 @@ def _print_banner(cluster: LocalCluster, directory: Path, elapsed_s: float, outp
         f"  mail filters    ManageSieve at {cluster.sieve_address}\n"
         f"  mail servers    LMTP at {cluster.lmtp_address}\n"
         f"  outgoing mail   {f'SMTP to {relay}' if relay else 'not sent (see --smtp-relay)'}\n"
-        f"{cold_line}"
+        f"{cold_line}{web_lines}"
         f"  try             mailraft cluster status{connection_options}\n"
         f"                  mailraft account create alice{connection_options}\n"
         f"                  mailraft mail deliver message.eml --to alice{connection_options}\n"

@@ -50,12 +50,14 @@ _STANDARD_CERTIFICATES = {
     "admin": Role.OPERATOR,
     "auditor": Role.AUDITOR,
     "gateway": Role.GATEWAY,
+    "web": Role.WEB,
 }
 # Certificates are valid for these hosts, so that a single-machine cluster needs no configuration.
 DEFAULT_HOSTS = ("localhost", "127.0.0.1", "::1", "mailraft")
 # A gateway serves its metrics over TLS. Its certificate is valid only for this name, because with
 # any host of a node, a compromised gateway could impersonate that node to clients.
 GATEWAY_HOST = "mailraft-gateway"
+_FRONTEND_HOSTS = {Role.GATEWAY: (GATEWAY_HOST,), Role.WEB: ("mailraft-web",)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +128,8 @@ def ensure(
         # Before the gateway role existed, "gateway" was a natural name for a service certificate.
         keeps_role = wanted_role is Role.GATEWAY and read_role(folder, name) is Role.SERVICE
         role = Role.SERVICE if keeps_role else wanted_role
+        if role is Role.WEB:  # An application's certificate of any role may be named "web".
+            role = read_role(folder, name) or role
         if _is_usable(folder, name, role, hosts, authority):
             continue
         kept_hosts, accounts = _read_restrictions(folder, name)
@@ -211,7 +215,7 @@ def issue(
         )
     authority = _load_authority(folder)
     lasts = dt.timedelta(days=CERTIFICATE_DAYS) if lasts is None else lasts
-    hosts = [GATEWAY_HOST] if role is Role.GATEWAY else [*DEFAULT_HOSTS, *hosts]
+    hosts = _FRONTEND_HOSTS.get(role, (*DEFAULT_HOSTS, *hosts))
     alternatives = [
         *(_parse_alternative_name(host) for host in dict.fromkeys(hosts)),
         *(x509.UniformResourceIdentifier(uri) for uri in uris),
@@ -395,7 +399,7 @@ def _is_usable(
         return False
     info = _read_info(directory / f"{name}.pem")
     is_fresh = info.days_left(dt.datetime.now(dt.UTC)) >= RENEW_DAYS
-    hosts = [GATEWAY_HOST] if role is Role.GATEWAY else hosts
+    hosts = _FRONTEND_HOSTS.get(role, hosts)
     return is_fresh and parse_role(info.role) is role and set(hosts) <= set(info.hosts)
 
 
@@ -531,7 +535,7 @@ def _make_identity(
     key = ec.generate_private_key(ec.SECP256R1())
     # Nodes and routers are also clients of other nodes.
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if role.is_server or role is Role.GATEWAY:
+    if role.is_server or role in _FRONTEND_HOSTS:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
     issuer = authority.certificate
     certificate = (

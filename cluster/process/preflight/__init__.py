@@ -21,14 +21,17 @@ from mailraft.cluster.process import compose
 from mailraft.cluster.process.preflight import certificates, files, listeners
 from mailraft.cluster.process.settings import (
     ENV_PREFIX,
+    FrontendSettings,
     GatewaySettings,
     NodeSettings,
     ProcessSettings,
     ServerSettings,
+    WebSettings,
     list_environment_names,
 )
+from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.v1 import cluster_pb2
-from mailraft.wire.credentials import Credentials
+from mailraft.wire.credentials import AnyCredentials, Credentials
 from mailraft.wire.server.access import Role
 
 # MAILRAFT_* variables that configure the CLI rather than a server process.
@@ -58,6 +61,8 @@ def check(settings: ProcessSettings) -> None:
         compose.read_log_key(settings.log_key_file)
     if isinstance(settings, GatewaySettings):
         asyncio.run(_check_gateway(settings))
+    if isinstance(settings, WebSettings):
+        asyncio.run(_check_web(settings, credentials))
     if settings.audit_file is not None:
         files.check_audit_file(settings.audit_file, data_directory)
     listeners.check_listeners(settings)
@@ -79,15 +84,33 @@ async def _check_gateway(settings: GatewaySettings) -> None:
 
     from mailraft.cluster.process.gateway import GatewayProcess
 
+    _check_servers(settings)
+    certificate = compose.choose_gateway_certificate(settings)
+    gateway = GatewayProcess(settings, certificate, b"", CollectorRegistry())
+    await gateway.stop(0)
+    _check_mail_certificates(settings)
+
+
+async def _check_web(settings: WebSettings, credentials: AnyCredentials) -> None:
+    from prometheus_client import CollectorRegistry
+
+    from mailraft.cluster.process.web import WebProcess
+
+    _check_servers(settings)
+    await WebProcess(settings, credentials, b"", CollectorRegistry()).stop(0)
+    _check_mail_certificates(settings)
+
+
+def _check_servers(settings: FrontendSettings) -> None:
     for address in settings.servers:
         try:
             if not is_loopback(address) and settings.insecure:
                 raise ValueError("must be a loopback address if insecure is set")
         except ValueError as error:
             raise SettingsError(f"bad setting server: {error}, not {address!r}") from None
-    certificate = compose.choose_gateway_certificate(settings)
-    gateway = GatewayProcess(settings, certificate, b"", CollectorRegistry())
-    await gateway.stop(0)
+
+
+def _check_mail_certificates(settings: TlsSettings) -> None:
     for path, _ in list_mail_certificates(settings):
         is_default = path == settings.tls_certificate
         with _attribute_errors("tls_certificate" if is_default else "tls_certificates"):
@@ -95,7 +118,7 @@ async def _check_gateway(settings: GatewaySettings) -> None:
             certificates.check_validity(leaf, path, certificates.MAIL_RENEWAL_HINT)
 
 
-def list_mail_certificates(settings: GatewaySettings) -> list[tuple[Path, Path]]:
+def list_mail_certificates(settings: TlsSettings) -> list[tuple[Path, Path]]:
     """Return the file and the key file of each certificate that mail clients may receive."""
     if settings.tls_certificate is None or settings.tls_key is None:
         return []

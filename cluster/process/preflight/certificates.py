@@ -22,14 +22,15 @@ _ROLES = {
     "node": {Role.NODE},
     "router": {Role.ROUTER},
     "gateway": {Role.GATEWAY, Role.SERVICE, Role.ROUTER, Role.OPERATOR},
+    "web": {Role.WEB},
 }
 
 
 def check_certificate(credentials: Credentials, identity: str) -> None:
     """Check that a certificate is valid now, is signed by ca.pem, and has its names and role.
 
-    `identity` is node-NUMBER, router or gateway. A node's certificate must have it as its common
-    name, and every server certificate must include TARGET_NAME.
+    `identity` is node-NUMBER, router, gateway or web. A node's certificate must have it as its
+    common name, and every server certificate must include TARGET_NAME.
     """
     directory = Path(credentials.directory)
     path, authority_path = directory / f"{credentials.name}.pem", directory / "ca.pem"
@@ -51,7 +52,7 @@ def check_certificate(credentials: Credentials, identity: str) -> None:
         subject = ", ".join(names) or "nobody"
         raise SettingsError(f"{path} is the certificate of {subject}, but peers expect {identity}")
     _check_role(credentials, identity.partition("-")[0])
-    if identity != "gateway" and TARGET_NAME not in _get_dns_names(certificate):
+    if identity not in ("gateway", "web") and TARGET_NAME not in _get_dns_names(certificate):
         raise SettingsError(
             f"{path} does not include the name {TARGET_NAME!r}, which clients verify"
         )

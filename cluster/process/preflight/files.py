@@ -13,7 +13,8 @@ from mailraft.cluster.errors import SettingsError
 
 # systemd creates this directory only while the gateway's unit runs (RuntimeDirectory).
 RUNTIME_DIRECTORY = Path("/run/mailraft")
-LOGS_DIRECTORY = Path("/var/log/mailraft")  # systemd creates it before each start (LogsDirectory).
+# systemd creates these directories before each start (LogsDirectory).
+LOGS_DIRECTORY, WEB_LOGS_DIRECTORY = Path("/var/log/mailraft"), Path("/var/log/mailraft-web")
 SOCKET_PATH_MAX_BYTES = 107  # sun_path without its terminating NUL
 
 
@@ -82,6 +83,7 @@ def check_audit_file(path: Path, data_directory: Path | None) -> None:
         raise SettingsError(f"bad setting audit_file: {path} is not writable by this user")
     created = (
         LOGS_DIRECTORY,
+        WEB_LOGS_DIRECTORY,
         *((data_directory, *data_directory.parents) if data_directory else ()),
     )
     if not path.parent.exists() and path.parent not in created:

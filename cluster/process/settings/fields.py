@@ -137,3 +137,8 @@ def require_extra(setting: str, module: str, extra: str, feature: str) -> None:
         raise SettingsError(
             f"bad setting {setting}: {feature} needs {module}", f"pip install 'mailraft[{extra}]'"
         )
+
+
+def find_missing_web_module() -> str:
+    """Return a module of the extra `web` that is not installed, or "" if all are."""
+    return next((each for each in ("aiohttp", "jinja2", "segno") if find_spec(each) is None), "")

@@ -1,0 +1,121 @@
+"""States what to do about each kind of alarm."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from mailraft.web.status import AlarmRunbook
+
+NO_RESPONSE = "no-response"  # A web process raises this alarm if it cannot read the status.
+_ALERTS = "docs/observability.md#mailraft"
+_COLD = AlarmRunbook(
+    "Check the bucket, its credentials and the key file. New and recent mail is not affected.",
+    ("mailraft cold status", "mailraft cold check"),
+    "docs/runbooks/cold-storage-unavailable.md",
+)
+_DISK = AlarmRunbook(
+    "Enlarge the disk, delete unrelated files from it, or add a host. Never delete files in the "
+    "node's data directory.",
+    ("mailraft node list",),
+    "docs/runbooks/disk-full.md",
+)
+_MAJORITY = AlarmRunbook(
+    "Start the nodes that are down, and check the network between them. A majority elects a leader "
+    "within seconds. Force a recovery only if the data of a majority is permanently lost.",
+    ("mailraft cluster status",),
+    "docs/runbooks/quorum-lost.md",
+)
+_UNKNOWN = AlarmRunbook(
+    "Check the affected host, and save diagnostic data before any change.",
+    ("mailraft doctor", "mailraft debug bundle"),
+    "docs/runbooks/README.md",
+)
+RUNBOOKS: Mapping[str, AlarmRunbook] = {
+    NO_RESPONSE: AlarmRunbook(
+        "On the host of this web process, check the nodes, the network and the certificates.",
+        ("mailraft doctor",),
+        "docs/doctor.md",
+    ),
+    "no-leader": _MAJORITY,
+    "no-meta-leader": _MAJORITY,
+    "under-replicated": AlarmRunbook(
+        "Start the nodes that are down, or wait for the replicas that are being copied. Until "
+        "then, do not stop another node.",
+        ("mailraft shard list", "mailraft job list --open"),
+        "docs/runbooks/disk-replaced.md",
+    ),
+    "node-silent": AlarmRunbook(
+        "Check the node's host, and start the node again. It catches up with its peers by itself, "
+        "even with an empty replacement disk.",
+        ("mailraft doctor",),
+        "docs/runbooks/disk-replaced.md",
+    ),
+    "node-too-old": AlarmRunbook(
+        "Install the release of the other nodes on this node's host.",
+        ("mailraft upgrade status",),
+        "docs/upgrade.md",
+    ),
+    "node-slow": AlarmRunbook(
+        "Check the CPU load of the host. Run more nodes on it, or move shards to other nodes.",
+        ("mailraft top", "mailraft hot"),
+        f"{_ALERTS}loopheld",
+    ),
+    "clock-off": AlarmRunbook(
+        "Synchronize the clock of the node's host with an NTP server.",
+        ("mailraft doctor --only clock",),
+        f"{_ALERTS}clockoff",
+    ),
+    "disk-full": _DISK,
+    "disk-nearly-full": _DISK,
+    "disk-slow": AlarmRunbook(
+        "Drain the node while you look for a failing disk or for other processes that use it.",
+        ("mailraft node drain NODE",),
+        f"{_ALERTS}flushslow",
+    ),
+    "damaged": AlarmRunbook(
+        "Keep the node's data directory, check its disk, and restore the affected accounts from a "
+        "backup.",
+        ("mailraft debug bundle",),
+        "docs/runbooks/corrupt-node.md",
+    ),
+    "repairing": AlarmRunbook(
+        "The node repairs itself from its peers. Check its disk, and stop no other node meanwhile.",
+        ("mailraft shard list",),
+        "docs/runbooks/corrupt-node.md",
+    ),
+    "replica-stopped": AlarmRunbook(
+        "A corrupt replica is rebuilt automatically. If the alarm stays, restart the node once, "
+        "and then move the replica to another node.",
+        ("mailraft shard list",),
+        "docs/runbooks/corrupt-node.md",
+    ),
+    "replica-differs": AlarmRunbook(
+        "Save a copy of the node's data directory, and report the problem. If a majority of the "
+        "replicas agrees, this one is rebuilt automatically.",
+        ("mailraft debug bundle",),
+        f"{_ALERTS}replicadiverged",
+    ),
+    "copies-kept": AlarmRunbook(
+        "Delete the copies when you are sure that the forced recovery has lost no mail.",
+        ("mailraft unsafe drop-copies --dry-run",),
+        "docs/runbooks/quorum-lost.md",
+    ),
+    "witness-log-growing": AlarmRunbook(
+        "Start or replace the node that is behind. Do not delete the witness's data, which is the "
+        "second copy of the recent mail.",
+        ("mailraft node list",),
+        f"{_ALERTS}witnessloggrowing",
+    ),
+    "cold-unavailable": _COLD,
+    "cold-stalled": _COLD,
+    "cold-shared": AlarmRunbook(
+        "Find the cluster that was started from a copy of the data directories, and stop it.",
+        ("mailraft cold status",),
+        "docs/runbooks/cold-storage-shared.md",
+    ),
+}
+
+
+def find_runbook(alarm_id: str) -> AlarmRunbook:
+    """Return the runbook of an alarm such as node-silent/2, which a later release may raise."""
+    return RUNBOOKS.get(alarm_id.partition("/")[0], _UNKNOWN)

@@ -1,0 +1,93 @@
+"""Builds the web process from its settings."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from functools import partial
+from ipaddress import ip_network
+
+from prometheus_client import REGISTRY, CollectorRegistry
+
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
+from mailraft.client import AsyncClient, metrics
+from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.certs import web_key
+from mailraft.cluster.ops.status import fetch_cluster_status
+from mailraft.cluster.ops.status_report import StatusReportCache
+from mailraft.cluster.process.frontend import choose_pseudonyms, load_server_tls
+from mailraft.cluster.process.login_backends import build_login_options
+from mailraft.cluster.process.process_metrics import MailCertificateCollector
+from mailraft.cluster.process.settings import WebSettings
+from mailraft.gateway.maillog.writer import MailLog
+from mailraft.web.core.options import WebOptions
+from mailraft.web.server import WebServer
+from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.server.audit import AuditLog
+
+DEADLINE_S = 10.0  # This outlasts a leader election.
+
+
+class WebProcess:
+    """The web server as a compose.ManagedServer.
+
+    `log_key` is the key with which account names are hashed in logs.
+    """
+
+    def __init__(
+        self,
+        settings: WebSettings,
+        credentials: AnyCredentials,
+        log_key: bytes,
+        registry: CollectorRegistry = REGISTRY,
+    ) -> None:
+        self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        server, *fallbacks = settings.servers
+        options = WebOptions(
+            key=_read_key(settings),
+            listen_address=settings.listen_address,
+            url=settings.public_url,
+            tls=load_server_tls(settings),
+            trusted_proxies=[ip_network(each) for each in settings.trusted_proxies],
+            domains=settings.domains,
+            share_across_domains=settings.share_across_domains,
+            recipient_delimiter=RecipientDelimiter(settings.recipient_delimiter),
+            logins=build_login_options(settings),
+            endpoints=settings.endpoints,
+            status=StatusReportCache(
+                partial(fetch_cluster_status, server, credentials, fallbacks)
+            ).read,
+            registry=registry,
+            mail_log=MailLog(choose_pseudonyms(settings, log_key)),
+            audit=AuditLog(settings.audit_file).record,
+            connections_max=settings.connections_max,
+        )
+        if (tls := options.tls) is not None:
+            registry.register(MailCertificateCollector(lambda: tls.certificates))
+        self._client = AsyncClient(
+            settings.servers,
+            certs=settings.certs_folder,
+            name=settings.certificate or "web",
+            insecure=settings.insecure,
+            deadline_s=DEADLINE_S,
+            lease_reads=settings.lease_reads,
+        )
+        metrics.register(self._client, registry)
+        self._server = WebServer(self._client, options)
+
+    def checks(self) -> Mapping[str, str]:
+        return self._server.checks()
+
+    async def start(self) -> str:
+        return await self._server.start()
+
+    async def stop(self, grace_s: float) -> None:
+        await self._server.stop(grace_s)
+        await self._client.close()
+
+
+def _read_key(settings: WebSettings) -> bytes:
+    try:
+        return web_key.read(settings.web_key_file)
+    except SettingsError as error:
+        raise SettingsError(f"bad setting web_key_file: {error.message}", error.hint) from error
