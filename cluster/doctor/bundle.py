@@ -36,6 +36,7 @@ _NAMED_BY_DIRECTORY = frozenset({"node.toml", "router.toml", "audit.jsonl"})
 _PATH_SETTINGS = frozenset(
     {"certs_folder", "data_dir"} | {"sieve_before", "sieve_after", "sieve_global_dir"}
 )
+_NAME_SETTINGS = frozenset({"master_users", "mail_endpoints"})
 
 
 @dataclass(slots=True)
@@ -116,7 +117,7 @@ def _redact_setting(setting: settings.EffectiveSetting) -> object:
     if value and (name in _PATH_SETTINGS or name.endswith("_file") or name.startswith("tls_")):
         return "a path"
     # The tables of the login back ends name the operator's servers and users.
-    if value and isinstance(value, str | list) and ("." in name or name == "master_users"):
+    if value and isinstance(value, str | list) and ("." in name or name in _NAME_SETTINGS):
         return "redacted"
     return value
 
@@ -124,10 +125,11 @@ def _redact_setting(setting: settings.EffectiveSetting) -> object:
 def find_audit_file(file: Path) -> Path | None:
     """Return the audit log path of the node or router that a configuration file describes.
 
-    Returns None for a gateway, or if the process has no audit file. Raises SettingsError.
+    Returns None for a gateway or a web process, whose audit logs name users, or if the process has
+    no audit file. Raises SettingsError.
     """
     loaded = settings.load(settings.infer_settings_class(file), file)
-    if isinstance(loaded, settings.GatewaySettings):
+    if isinstance(loaded, settings.FrontendSettings):
         return None
     if loaded.audit_file is not None:
         return loaded.audit_file

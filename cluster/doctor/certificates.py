@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
@@ -14,7 +15,7 @@ from mailraft.cluster.ops.certs.authority import RENEW_DAYS
 from mailraft.cluster.process.preflight import list_mail_certificates
 from mailraft.cluster.process.preflight.certificates import MAIL_RENEWAL_HINT
 from mailraft.cluster.process.process_metrics import read_expiry_times_s
-from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
 from mailraft.gateway.common.tls import ServerCertificate
 from mailraft.wire.credentials import Credentials
@@ -36,9 +37,13 @@ def check_certificates(host: DiagnosedHost) -> Iterator[Finding]:
     for process in host.processes:
         if isinstance(credentials := process.load_credentials(), Credentials):
             findings += _check_cluster_certificate(credentials)
-    for gateway in host.select(GatewaySettings):
+    for settings in [
+        each.settings
+        for each in host.processes
+        if isinstance(each.settings, GatewaySettings | WebSettings)
+    ]:
         with suppress(OSError):
-            findings += _check_mail_certificates(gateway.settings, host.is_local_cluster)
+            findings += _check_mail_certificates(settings, host.is_local_cluster)
     yield from dict.fromkeys(findings)
 
 
@@ -49,7 +54,9 @@ def _check_cluster_certificate(credentials: Credentials) -> Iterator[Finding]:
     yield _check_expiry(path, times_s["process"], RENEW_DAYS, CLUSTER_RENEWAL_ADVICE)
 
 
-def _check_mail_certificates(settings: GatewaySettings, is_local: bool) -> Iterator[Finding]:
+def _check_mail_certificates(
+    settings: GatewaySettings | WebSettings, is_local: bool
+) -> Iterator[Finding]:
     all_names: list[str] = []
     for path, key in list_mail_certificates(settings):
         certificate = ServerCertificate(path, key)
@@ -65,13 +72,12 @@ def _check_mail_certificates(settings: GatewaySettings, is_local: bool) -> Itera
                 "use a certificate from a public CA, followed in the file by its intermediate "
                 "certificates (fullchain.pem), or install your own CA on the clients",
             )
-    # The default of `name` is the name of the machine, which clients do not use.
-    is_named = "name" in settings.model_fields_set and settings.tls_certificate is not None
-    if is_named and not any(_matches(each, settings.name) for each in all_names):
+    name = _get_public_name(settings) if settings.tls_certificate is not None else ""
+    if name and not any(_matches(each, name) for each in all_names):
         yield Finding.warning(
-            settings.name,
+            name,
             f"no certificate covers this name, only {', '.join(all_names) or 'none at all'}",
-            f"obtain a certificate for {settings.name} if mail clients connect to that name",
+            f"obtain a certificate for {name} if clients connect to that name",
         )
 
 
@@ -79,6 +85,13 @@ def is_name_covered(settings: TlsSettings, name: str) -> bool:
     """Return whether one of a process's certificates for clients is valid for a host name."""
     certificates = (ServerCertificate(*each) for each in list_mail_certificates(settings))
     return any(_matches(pattern, name) for each in certificates for pattern in each.names)
+
+
+def _get_public_name(settings: GatewaySettings | WebSettings) -> str:
+    if isinstance(settings, WebSettings):
+        return urlsplit(settings.public_url).hostname or ""
+    # The default of `name` is the name of the machine, which clients do not use.
+    return settings.name if "name" in settings.model_fields_set else ""
 
 
 def _matches(pattern: str, name: str) -> bool:

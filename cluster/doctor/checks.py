@@ -20,6 +20,7 @@ from mailraft.cluster.doctor.programs import ProgramError
 from mailraft.cluster.doctor.services import check_services
 from mailraft.cluster.doctor.settings import check_settings
 from mailraft.cluster.doctor.units import check_units
+from mailraft.cluster.doctor.web import check_web
 from mailraft.cluster.errors import ClusterError, SettingsError
 
 Check = Callable[[DiagnosedHost], Iterator[Finding]]
@@ -36,6 +37,7 @@ CHECKS: Mapping[str, Check] = {
     "processes": check_processes,
     "services": check_services,
     "cold": check_cold_storage,
+    "web": check_web,
     "postfix": check_postfix,
     "delivery": check_delivery,
     "dns": check_dns,

@@ -19,7 +19,9 @@ from mailraft.cluster.process.settings import (
     NodeSettings,
     ProcessSettings,
     RouterSettings,
+    WebSettings,
 )
+from mailraft.cluster.setup.installer.paths import USER, WEB_USER
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 SettingsT = TypeVar("SettingsT", bound=ProcessSettings, covariant=True)  # noqa: PLC0105
@@ -29,8 +31,9 @@ _KINDS: Mapping[str, type[ProcessSettings]] = {
     "node": NodeSettings,
     "router": RouterSettings,
     "gateway": GatewaySettings,
+    "web": WebSettings,
 }
-_FILE_STEM = re.compile(r"(node|router|gateway)(?:-([\w-]+))?")
+_FILE_STEM = re.compile(r"(node|router|gateway|web)(?:-([\w-]+))?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +97,10 @@ class DiagnosedHost:
     load_errors: dict[ProcessFile, SettingsError] = field(default_factory=dict)
     name_server: tuple[str, int] | None = None  # This replaces the resolver of the host.
 
+    def get_user(self, file: ProcessFile) -> str:
+        """Return the name of the user that runs a process."""
+        return WEB_USER if file.kind == "web" and self.user == USER else self.user
+
     def select(self, kind: type[OtherT]) -> list[Process[OtherT]]:
         """Return the processes of one kind."""
         return [
@@ -125,14 +132,19 @@ def discover_host(directory: Path, user: str, postfix_directory: Path | None) ->
         raise SettingsError(f"cannot read {directory}: {error.strerror}", hint) from error
     is_local_cluster = RUN_FILE in names or {"lock", "logs", "map.json"} <= set(names)
     files = []
-    for path in sorted(directory.glob("*/*.toml" if is_local_cluster else "*.toml")):
+    paths = sorted(directory.glob("*/*.toml" if is_local_cluster else "*.toml"))
+    # The web process has a directory of its own, such as /etc/mailraft-web.
+    if not is_local_cluster and os.path.exists(web := f"{directory}-web/web.toml"):  # noqa: PTH110  # EACCES
+        paths.append(Path(web))
+    for path in paths:
         if match := _FILE_STEM.fullmatch(path.stem):
             name = path.parent.name if is_local_cluster else path.stem
             unit = "" if is_local_cluster else f"mailraft-{path.stem.replace('-', '@', 1)}"
             files.append(ProcessFile(name, match[1], path, unit))
     if not files:
         raise SettingsError(
-            f"{directory} has no node-N.toml, router.toml or gateway.toml", _DIRECTORY_HINT
+            f"{directory} has no node-N.toml, router.toml, gateway.toml or web.toml",
+            _DIRECTORY_HINT,
         )
     files.sort(key=lambda file: list(_KINDS).index(file.kind))
     host = DiagnosedHost(directory, is_local_cluster, files, user, postfix_directory)

@@ -48,8 +48,7 @@ def check_ports(host: DiagnosedHost) -> Iterator[Finding]:
                 yield Finding.failed(
                     process.name,
                     f"{name} {address} is in use by {other.program} (process {other.pid})",
-                    f"stop and disable {other.program} (`systemctl status {other.pid}` names its "
-                    f"unit) or change {name}, then {process.file.restart_advice}",
+                    _advise_on_conflict(process, name, other),
                 )
             elif not inodes and not (address.startswith("/") and _accepts_connections(address)):
                 closed.append(f"{name} {address}")
@@ -59,6 +58,18 @@ def check_ports(host: DiagnosedHost) -> Iterator[Finding]:
             yield Finding.failed(process.name, f"nothing listens on {', '.join(closed)}", advice)
         elif listeners and not is_taken:
             yield Finding.ok(process.name, f"listens on {', '.join(listeners.values())}")
+
+
+def _advise_on_conflict(process: Process[ProcessSettings], name: str, other: _Owner) -> str:
+    if (process.file.kind, name) == ("web", "listen_address"):
+        return (
+            f"choose another {name}, to which {other.program} can forward the requests, or remove "
+            "the web process (docs/setup.md#the-web-process)"
+        )
+    return (
+        f"stop and disable {other.program} (`systemctl status {other.pid}` names its unit) or "
+        f"change {name}, then {process.file.restart_advice}"
+    )
 
 
 def _find_conflicts(host: DiagnosedHost) -> Iterator[Finding]:
@@ -135,7 +146,7 @@ def _find_socket_owners() -> dict[str, _Owner]:
             arguments = (directory / "cmdline").read_bytes().split(b"\0")
             is_mailraft = any(
                 (os.path.basename(program) in (b"mailraft", b"mailraft.cluster.cli"))  # noqa: PTH119
-                and command in (b"node", b"router", b"gateway")
+                and command in (b"node", b"router", b"gateway", b"web")
                 for program, command in pairwise(arguments)
             )
             name = (directory / "comm").read_text(errors="replace").strip()

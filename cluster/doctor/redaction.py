@@ -97,7 +97,7 @@ class Redactor:
             except ValueError:
                 entry = None
             if isinstance(entry, dict):
-                if entry.get("process") == "gateway":
+                if entry.get("process") in ("gateway", "web"):
                     self._replace_names(entry)
                 yield json.dumps(self.redact_value(entry), ensure_ascii=False)
             else:

@@ -1,4 +1,4 @@
-"""Checks the servers that a gateway depends on: login back ends, the SMTP relay and rspamd."""
+"""Checks the servers that the processes depend on: login back ends, the SMTP relay and rspamd."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.doctor.ports import connect
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.login_backends import build_login_options
-from mailraft.cluster.process.settings import GatewaySettings
+from mailraft.cluster.process.settings import GatewaySettings, WebSettings
+from mailraft.cluster.process.settings.gateway.logins import LoginBackendSettings
 from mailraft.gateway.auth.authenticator import Authenticator, BackendUnavailableError
 
 
@@ -24,31 +25,33 @@ def check_services(host: DiagnosedHost) -> Iterator[Finding]:
             )
         if url := gateway.settings.rspamd_url:
             yield _check_server(gateway, "rspamd_url", _get_address(url), "spam lessons wait")
+    for web in host.select(WebSettings):
+        yield from asyncio.run(_check_login_backends(web))
 
 
-async def _check_login_backends(gateway: Process[GatewaySettings]) -> list[Finding]:
+async def _check_login_backends(process: Process[LoginBackendSettings]) -> list[Finding]:
     try:
-        backends = build_login_options(gateway.settings).external_backends
+        backends = build_login_options(process.settings).external_backends
     except SettingsError:
-        return [Finding.skipped(gateway.name, "the login back ends have invalid settings")]
-    return list(await asyncio.gather(*(_check_backend(gateway, each) for each in backends)))
+        return [Finding.skipped(process.name, "the login back ends have invalid settings")]
+    return list(await asyncio.gather(*(_check_backend(process, each) for each in backends)))
 
 
-async def _check_backend(gateway: Process[GatewaySettings], backend: Authenticator) -> Finding:
+async def _check_backend(process: Process[LoginBackendSettings], backend: Authenticator) -> Finding:
     try:
         async with asyncio.timeout(backend.timeout_s):
             await backend.check()
     except (BackendUnavailableError, TimeoutError) as error:
         reason = str(error) or f"no response within {backend.timeout_s:g} s"
         return Finding.failed(
-            gateway.name,
+            process.name,
             f"the login back end {backend.name} is unavailable: {reason}",
-            f"start that server, or correct the table [{backend.name}] in {gateway.file.path} "
+            f"start that server, or correct the table [{backend.name}] in {process.file.path} "
             "(docs/logins.md#when-a-back-end-is-down)",
         )
     finally:
         await backend.close()
-    return Finding.ok(gateway.name, f"the login back end {backend.name} responds")
+    return Finding.ok(process.name, f"the login back end {backend.name} responds")
 
 
 def _get_address(url: str) -> str:

@@ -17,19 +17,20 @@ from mailraft.cluster.process.settings import ProcessSettings
 def check_settings(host: DiagnosedHost) -> Iterator[Finding]:
     for file, error in host.load_errors.items():
         yield Finding.failed(file.name, error.message, error.hint or f"correct {file.path}")
-    user = None
-    if os.geteuid() == 0 and not host.is_local_cluster:
+    users = {}
+    can_switch = os.geteuid() == 0 and not host.is_local_cluster
+    for name in sorted(set(map(host.get_user, host.files))) if can_switch else ():
         try:
-            user = pwd.getpwnam(host.user)
+            users[name] = pwd.getpwnam(name)
         except KeyError:
             yield Finding.failed(
                 "user",
-                f"the user {host.user} does not exist",
+                f"the user {name} does not exist",
                 "install this host's bundle again, or name the user of the processes with --user",
             )
     for process in host.processes:
         with use_environment(process.file):
-            yield from list(_check_process(process, user))
+            yield from list(_check_process(process, users.get(host.get_user(process.file))))
 
 
 def _check_process(

@@ -22,7 +22,7 @@ from mailraft.cluster.process.settings import WebSettings
 from mailraft.gateway.maillog.writer import MailLog
 from mailraft.web.core.options import WebOptions
 from mailraft.web.server import WebServer
-from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.credentials import AnyCredentials, CannotListenError
 from mailraft.wire.server.audit import AuditLog
 
 DEADLINE_S = 10.0  # This outlasts a leader election.
@@ -79,7 +79,10 @@ class WebProcess:
         return self._server.checks()
 
     async def start(self) -> str:
-        return await self._server.start()
+        try:
+            return await self._server.start()
+        except OSError as error:
+            raise CannotListenError(str(error)) from error
 
     async def stop(self, grace_s: float) -> None:
         await self._server.stop(grace_s)

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.certs import web_key
 from mailraft.common import private_files
 
 
@@ -33,6 +34,7 @@ class ManualInstallation:
         """Copy every certificate with its key. Raises SettingsError rather than replace one."""
         keys = sorted(self.certs.glob("*.key"))
         sources = [each for key in keys for each in (key, key.with_suffix(".pem")) if each.exists()]
+        sources += self.certs.glob(web_key.FILE_NAME)
         for source in sources:
             copy = target / source.name
             if copy.exists() and copy.read_bytes() != source.read_bytes():

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from urllib.parse import urlsplit
 
 from mailraft.cluster.control.topology.mapfile import REPLICATION
 from mailraft.cluster.ops.status import ClusterStatus
-from mailraft.cluster.setup import membership
+from mailraft.cluster.setup import membership, web_process
 from mailraft.cluster.setup.host_plan import HostPlan
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
@@ -32,6 +33,8 @@ def iter_notes(plans: Sequence[HostPlan]) -> Iterator[str]:
         yield f"no bundle contains the node {node.name}, because no host has its address"
     if description.backup is not None and plans[0].may_have_old_nodes:
         yield "the backup service is left out until the upgrade is finalized"
+    if any(description.has_web(each.host) and not each.has_web for each in plans):
+        yield "the web process is left out until the upgrade is finalized"
 
 
 def iter_next_steps(
@@ -68,6 +71,16 @@ def iter_next_steps(
             f"{when} {version}{':' if is_due else ','} run `mailraft upgrade finalize`, which "
             "rules out a downgrade, and then run this command again"
         )
+
+
+def iter_web_steps(plans: Sequence[HostPlan], had_web: Collection[str]) -> Iterator[str]:
+    """Yield the steps for the hosts that get a web process, which those in `had_web` have."""
+    url = web_process.find_web_url(plans[0].description)
+    if hosts := [each.name for each in plans if each.has_web and each.name not in had_web]:
+        port = urlsplit(url).port or web_process.HTTPS_PORT
+        yield f"open port {port} of {', '.join(hosts)} for {url}"
+        if not had_web:
+            yield "run `mailraft admin link`, which prints a link that logs in an admin once"
 
 
 def _is_outdated(plan: HostPlan, status: ClusterStatus, version: str) -> bool:

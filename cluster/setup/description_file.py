@@ -33,6 +33,7 @@ class DescriptionChanges:
     values: Mapping[str, Any] = field(default_factory=dict)
     added_domains: Sequence[str] = ()
     removed_keys: Sequence[Sequence[str]] = ()
+    initial_values: Mapping[str, Any] = field(default_factory=dict)  # Only for a new description.
 
 
 class DescriptionFile:
@@ -92,7 +93,7 @@ def _format(values: Mapping[str, Any]) -> str:
 
 def _apply(stored: dict[str, Any], changes: DescriptionChanges) -> tuple[dict[str, Any], list[str]]:
     """Return the changed values, and the keys that could not be removed because they are absent."""
-    values, absent = copy.deepcopy(stored), []
+    values, absent = copy.deepcopy(stored or dict(changes.initial_values)), []
     for *parents, name in changes.removed_keys:
         table: Any = values
         for parent in parents:

@@ -38,6 +38,10 @@ class SetupDirectory:
         return self.path / "log.key"
 
     @property
+    def web_key(self) -> Path:
+        return self.certs / "web.secret"
+
+    @property
     def state(self) -> Path:
         return self.path / "state.json"
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process import settings
 from mailraft.cluster.setup import host_files, identities
 from mailraft.cluster.setup.description import Description
 from mailraft.cluster.setup.directory import SetupDirectory
@@ -25,13 +26,14 @@ from mailraft.cluster.setup.process_settings import (
     render_processes,
 )
 from mailraft.cluster.setup.program import Program
+from mailraft.wire.server.access import Role
 
 # These extras consist of small wheels, so enabling their features needs no new build.
 STANDARD_EXTRAS = frozenset({"node", "gateway", "hook", "oauth", "rspamd", "s3", "web"})
 _EXTRA_BY_SETTING = {"ldap": "ldap", "trace_address": "tracing"}
 # The names of the libraries that bonsai needs differ between releases, and this depends on both.
 _PACKAGES_BY_EXTRA = {"ldap": ("ldap-utils",)}
-_FOR_SERVICES, _FOR_ROOT, _FOR_ALL = (0o640, "mailraft"), (0o600, "root"), (0o644, "root")
+_FOR_ROOT, _FOR_ALL = (0o600, "root"), (0o644, "root")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,18 +62,10 @@ def assemble(
 
     `read_key` reads the certificates and keys of the cluster, which a dry run has not created.
     """
-    description, config = plan.description, paths.SETTINGS_DIRECTORY
+    description = plan.description
     files = _FileSet()
     files.add(paths.MAP_FILE, mapfile.format_map(plan.cluster_map).encode())
-    files.add(f"{config}/log.key", read_key(directory.log_key))
-    files.add(f"{config}/certs/ca.pem", read_key(directory.certs / "ca.pem"))
-    for each in identities.list_for_host(plan):
-        for suffix in (".pem", ".key"):
-            files.add(
-                f"{config}/certs/{each.installed_name}{suffix}",
-                read_key(directory.certs / f"{each.name}{suffix}"),
-                _FOR_ROOT if each.is_for_root else _FOR_SERVICES,
-            )
+    _add_keys(files, plan, directory, read_key)
     serves_mail = not plan.host.witness
     uses_host_tls = serves_mail and description.is_tls_on_hosts
     if serves_mail and not uses_host_tls:
@@ -111,8 +105,9 @@ class _FileSet:
         self.entries: dict[str, FileEntry] = {}
         self.members: dict[str, bytes] = {}
 
-    def add(self, path: str, content: bytes, access: tuple[int, str] = _FOR_SERVICES) -> None:
-        mode, group = access
+    def add(self, path: str, content: bytes, access: tuple[int, str] | None = None) -> None:
+        """Add a file, which by default only root and the services of its directory can read."""
+        mode, group = access or (0o640, paths.get_user(path))
         entry = FileEntry(path, mode, "root", group, hashlib.sha256(content).hexdigest())
         if self.entries.setdefault(path, entry) != entry:
             raise SettingsError(
@@ -121,16 +116,44 @@ class _FileSet:
         self.members[entry.member] = content
 
 
+def _add_keys(
+    files: _FileSet, plan: HostPlan, directory: SetupDirectory, read_key: Callable[[Path], bytes]
+) -> None:
+    for each in identities.list_for_host(plan):
+        target = paths.WEB_SETTINGS_DIRECTORY if each.role is Role.WEB else paths.SETTINGS_DIRECTORY
+        files.add(f"{target}/log.key", read_key(directory.log_key))
+        files.add(f"{target}/certs/ca.pem", read_key(directory.certs / "ca.pem"))
+        for suffix in (".pem", ".key"):
+            files.add(
+                f"{target}/certs/{each.installed_name}{suffix}",
+                read_key(directory.certs / f"{each.name}{suffix}"),
+                _FOR_ROOT if each.is_for_root else None,
+            )
+    if plan.has_web:
+        files.add(paths.WEB_KEY, read_key(directory.web_key))
+
+
 def _add_process(files: _FileSet, process: RenderedProcess, directory: SetupDirectory) -> Service:
     for path, text in process.files.items():
         files.add(path, text.encode())
-    referenced = _read_referenced_files(process.referenced_paths, directory)
+    service = process.service
+    referenced = _read_referenced_files(
+        process.referenced_paths, directory, Path(service.config).parent
+    )
     for path, content in referenced.items():
         files.add(path, content)
-    return dataclasses.replace(process.service, inputs=(*process.service.inputs, *referenced))
+    inputs = (*service.inputs, *referenced)
+    if service.kind == "web":
+        inputs += (paths.WEB_KEY,)
+        loaded = settings.validate(settings.WebSettings, process.values, directory.description)
+        for path, content in host_files.render_web_files(loaded.public_port).items():
+            files.add(path, content, _FOR_ALL)
+    return dataclasses.replace(service, inputs=inputs)
 
 
-def _read_referenced_files(names: Sequence[Path], directory: SetupDirectory) -> dict[str, bytes]:
+def _read_referenced_files(
+    names: Sequence[Path], directory: SetupDirectory, installed_in: Path
+) -> dict[str, bytes]:
     """Read the files and directories that settings name with relative paths."""
     contents = {}
     for name in names:
@@ -142,7 +165,7 @@ def _read_referenced_files(names: Sequence[Path], directory: SetupDirectory) -> 
             )
         for file in sorted(source.rglob("*")) if source.is_dir() else [source]:
             if not file.is_dir():
-                target = f"{paths.SETTINGS_DIRECTORY}/{file.relative_to(directory.path)}"
+                target = f"{installed_in}/{file.relative_to(directory.path)}"
                 contents[target] = _read_own_file(file, directory)
     return contents
 

@@ -103,5 +103,16 @@ def system_files(*, backup_store: str) -> dict[str, bytes]:
     return {path: text.encode() for path, text in files.items()}
 
 
+def render_web_files(public_port: int) -> dict[str, bytes]:
+    """Return the unit, the jail and the log rotation of the web process, by their absolute path."""
+    jail = _read_template("jail-web.conf").replace("@PORT@", str(public_port))
+    rotation = _read_template("logrotate.conf").replace("mailraft", "mailraft-web")
+    return {
+        f"{UNIT_DIRECTORY}/mailraft-web.service": _read_template("mailraft-web.service").encode(),
+        "/etc/fail2ban/jail.d/mailraft-web.conf": jail.encode(),
+        "/etc/logrotate.d/mailraft-web": rotation.encode(),
+    }
+
+
 def _read_template(name: str) -> str:
     return resources.files("mailraft.cluster.setup").joinpath("templates", name).read_text("utf-8")

@@ -12,6 +12,7 @@ from mailraft.v1 import cluster_pb2
 # Below this feature level, a node may run 0.4.0 or be downgraded to it. That release rejects the
 # gateway and backup roles, and the node settings of later releases.
 SETUP_FEATURE_LEVEL = 4
+WEB_FEATURE_LEVEL = 5  # The nodes of earlier releases reject the role web.
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,12 @@ class HostPlan:
         backup = self.description.backup
         runs_here = backup is not None and backup.host == self.name
         return backup if runs_here and not self.may_have_old_nodes else None
+
+    @property
+    def has_web(self) -> bool:
+        """Whether the host runs a web process."""
+        is_supported = self.cluster_map.feature_level >= WEB_FEATURE_LEVEL
+        return is_supported and self.description.has_web(self.host)
 
     @property
     def servers(self) -> list[str]:

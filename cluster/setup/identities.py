@@ -61,6 +61,8 @@ def list_for_host(plan: HostPlan) -> list[CertificateRequest]:
         requests.append(request("router", Role.ROUTER))
     if plan.backup is not None:
         requests.append(request("backup", Role.BACKUP))
+    if plan.has_web:
+        requests.append(request("web", Role.WEB))
     return requests
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import SettingsError, UnreachableError
+from mailraft.cluster.ops.certs import web_key
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.setup import (
     advice,
@@ -30,6 +31,7 @@ from mailraft.cluster.setup.bundle_store import BundleStore
 from mailraft.cluster.setup.description_file import DescriptionChanges, DescriptionFile
 from mailraft.cluster.setup.directory import SetupDirectory, make_default
 from mailraft.cluster.setup.host_plan import HostPlan
+from mailraft.cluster.setup.installer.paths import WEB_KEY
 from mailraft.cluster.setup.running_cluster import RunningCluster, find_listening_node
 from mailraft.common import private_files
 from mailraft.v1 import cluster_pb2
@@ -111,6 +113,8 @@ class _Setup:
         new_nodes = membership.plan_new_nodes(self._description, cluster_map)
         self._check_membership(cluster_map, new_nodes)
         plans = self._plan_hosts(membership.predict_map(cluster_map, new_nodes))
+        self._check_web_key(plans)
+        had_web = {name for name, each in self._store.manifests.items() if each.has_web}
         extras = host_bundle.list_extras(plans, self._directory.description)
         selected = program.select(self._directory.programs, options.version, extras, options.source)
         bundles = self._preview(plans, selected)
@@ -129,6 +133,7 @@ class _Setup:
         report.next_steps += advice.iter_next_steps(
             plans, changed, new_nodes, self._status, options.version
         )
+        report.next_steps += advice.iter_web_steps(plans, had_web)
         return report
 
     # ---- Reading and checking --------------------------------------------------------------------
@@ -237,6 +242,18 @@ class _Setup:
                     f"run `mailraft node decommission {node.name}` first",
                 )
 
+    def _check_web_key(self, plans: Sequence[HostPlan]) -> None:
+        """Refuse a damaged key, and refuse to replace a lost one, which the admins depend on."""
+        path = self._certs / web_key.FILE_NAME
+        if not any(each.has_web for each in plans):
+            return
+        if path.exists():
+            web_key.read(path)
+        elif not self._options.new_cluster and any(
+            each.has_web for each in self._store.manifests.values()
+        ):
+            raise SettingsError(f"{path} is missing", f"copy {WEB_KEY} from a host")
+
     def _plan_hosts(self, cluster_map: cluster_pb2.ClusterMap) -> list[HostPlan]:
         return [HostPlan(name, self._description, cluster_map) for name in self._description.hosts]
 
@@ -307,6 +324,8 @@ class _Setup:
         report.certificates_expire = identities.find_first_expiry(directory.certs, requests)
         if not directory.log_key.exists():
             private_files.replace(directory.log_key, secrets.token_hex(LOG_KEY_BYTES).encode())
+        if any(each.has_web for each in plans):
+            web_key.ensure(directory.certs)
         return plans
 
     def _write(self, bundles: Sequence[host_bundle.HostBundle], selected: program.Program) -> None:

@@ -12,15 +12,23 @@ from pydantic import BaseModel
 
 from mailraft.cluster import toml_format
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops.certs import web_key
 from mailraft.cluster.process import settings
+from mailraft.cluster.setup import web_process
 from mailraft.cluster.setup.description import merge
 from mailraft.cluster.setup.host_plan import HostPlan
 from mailraft.cluster.setup.installer.manifest import Service, ServiceKind
-from mailraft.cluster.setup.installer.paths import LOG_DIRECTORY, SETTINGS_DIRECTORY
+from mailraft.cluster.setup.installer.paths import (
+    LOG_DIRECTORY,
+    SETTINGS_DIRECTORY,
+    WEB_LOG_DIRECTORY,
+    WEB_SETTINGS_DIRECTORY,
+)
 from mailraft.cluster.setup.membership import choose_peer_ports
 
 TLS_CERTIFICATE, TLS_KEY = "tls/fullchain.pem", "tls/privkey.pem"
 ROUTER_METRICS_PORT, NODE_METRICS_PORT, GATEWAY_METRICS_PORT = 7500, 7501, 7511
+WEB_METRICS_PORT = 7521
 # The Postfix settings of the bundle refer to these listeners.
 POSTFIX_LISTENERS = {
     "lmtp_address": "127.0.0.1:2424",
@@ -33,6 +41,7 @@ _SETTINGS_CLASSES: Mapping[ServiceKind, type[settings.ProcessSettings]] = {
     "node": settings.NodeSettings,
     "router": settings.RouterSettings,
     "gateway": settings.GatewaySettings,
+    "web": settings.WebSettings,
 }
 
 
@@ -57,6 +66,8 @@ def render_processes(plan: HostPlan, source: Path) -> list[RenderedProcess]:
     processes += _render_gateways(plan, source)
     if plan.backup is not None:
         processes.append(_render_backup(plan))
+    if plan.has_web:
+        processes.append(_render_web(plan, source))
     return processes
 
 
@@ -120,6 +131,23 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
         yield _render("gateway", number, fixed, defaults, custom, source)
 
 
+def _render_web(plan: HostPlan, source: Path) -> RenderedProcess:
+    description = plan.description
+    custom = web_process.merge_custom_settings(description, plan.host)
+    fixed = {
+        "server": ",".join(plan.servers),
+        "domains": description.domains,
+        "recipient_delimiter": description.recipient_delimiter,
+        "web_key_file": web_key.FILE_NAME,
+        **_build_common("web", WEB_METRICS_PORT),
+        "audit_file": f"{WEB_LOG_DIRECTORY}/web.audit.jsonl",
+    }
+    defaults = web_process.build_defaults(description, custom)
+    if not web_process.is_behind_proxy(custom):
+        defaults |= {"tls_certificate": TLS_CERTIFICATE, "tls_key": TLS_KEY}
+    return _render("web", 0, fixed, defaults, custom, source)
+
+
 def _render_backup(plan: HostPlan) -> RenderedProcess:
     backup, path = plan.backup, f"{SETTINGS_DIRECTORY}/backup.env"
     assert backup is not None
@@ -171,7 +199,8 @@ def _render(
                 "Unix socket",
                 "use a TCP address, or set hosts.NAME.gateways to 1",
             )
-    stem = f"{SETTINGS_DIRECTORY}/{_get_file_stem(kind, number)}"
+    directory = WEB_SETTINGS_DIRECTORY if kind == "web" else SETTINGS_DIRECTORY
+    stem = f"{directory}/{_get_file_stem(kind, number)}"
     in_file = {name: value for name, value in values.items() if name not in in_environment}
     files = {f"{stem}.toml": _HEADER + toml_format.format_document(in_file)}
     if in_environment:

@@ -4,7 +4,7 @@ groups:
   - name: mailraft
     rules:
       - alert: MailraftProcessDown
-        expr: up{job="mailraft", process!="gateway"} == 0
+        expr: up{job="mailraft", process!~"gateway|web"} == 0
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -253,3 +253,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "entries of the {{ $labels.kind }} queue wait for more than 10 minutes on {{ $labels.instance }}"
+
+  - name: mailraft-web
+    rules:
+      - alert: MailraftWebDown
+        expr: up{job="mailraft", process="web"} == 0 or mailraft_ready{process="web"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the web process {{ $labels.instance }} is unreachable or not ready"

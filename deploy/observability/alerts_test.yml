@@ -267,3 +267,21 @@ tests:
         exp_alerts:
           - exp_labels: {shard: "1", severity: warning}
             exp_annotations: {summary: "shard 1 counts 40M request ids; writes are rejected at 50M"}
+
+  - name: one web process is down, and one is not ready
+    interval: 15s
+    input_series:
+      - {series: 'up{job="mailraft", process="web", instance="w1"}', values: "1 0x12"}
+      - {series: 'mailraft_ready{process="web", instance="w2"}', values: "1 0x12"}
+      - {series: 'mailraft_ready{process="web", instance="w3"}', values: "1x13"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: MailraftWebDown
+        exp_alerts:
+          - exp_labels: {job: mailraft, process: web, instance: w1, severity: warning}
+            exp_annotations: {summary: "the web process w1 is unreachable or not ready"}
+          - exp_labels: {process: web, instance: w2, severity: warning}
+            exp_annotations: {summary: "the web process w2 is unreachable or not ready"}
+      - eval_time: 2m
+        alertname: MailraftProcessDown
+        exp_alerts: []

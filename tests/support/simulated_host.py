@@ -79,6 +79,7 @@ class SimulatedHost(Host):
         self.crashing: set[str] = set()
         self.quorum_obstacle = ""
         self.silent_ports: set[int] = set()
+        self.used_addresses: set[str] = set()
         self.runs_postfix_check = False  # The check takes seconds, and needs root.
         self.operations_left = sys.maxsize
         self._clock = 0.0
@@ -105,6 +106,9 @@ class SimulatedHost(Host):
 
     def has_address(self, address: str) -> bool:
         return address == "10.0.0.1"
+
+    def is_port_in_use(self, address: str) -> bool:
+        return address in self.used_addresses
 
     def fetch(self, url: str) -> str | None:
         return "cluster: ok\nready\n"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import tomllib
 from importlib import metadata
 from pathlib import Path
@@ -95,6 +96,15 @@ def setup(
             "Run `backup stream` on HOST, into a directory or s3://BUCKET/PREFIX.",
         ),
     ] = None,
+    web: Annotated[
+        bool | None,
+        typer.Option(
+            "--web/--no-web",
+            help="Add or remove the web pages on port 443. Default: a new mail server has them, "
+            "and an existing one stays as it is.",
+            show_default=False,
+        ),
+    ] = None,
     assignments: Annotated[
         list[str] | None,
         _option(
@@ -170,7 +180,10 @@ def setup(
             "shards": shards,
             "hosts": _parse_hosts(hosts or [], witnesses or []) or None,
             "backup": backup and _parse_backup(backup),
+            "web": {} if web else None,
         }
+        if web is False:
+            removals = [*(removals or ()), "web"]
         changes = DescriptionChanges(
             values=merge(
                 {name: value for name, value in values.items() if value is not None},
@@ -178,6 +191,8 @@ def setup(
             ),
             added_domains=domains or (),
             removed_keys=[each.split(".") for each in removals or ()],
+            # A cluster that already runs must not start to listen on another port unasked.
+            initial_values={} if adopt or SetupDirectory(directory).map.exists() else {"web": {}},
         )
         options = procedure.SetupOptions(
             directory=SetupDirectory(directory),
@@ -254,7 +269,7 @@ def _print_report(report: SetupReport, *, dry_run: bool) -> None:
         print_text("dry run: nothing was changed")
     rows = []
     for each in report.hosts:
-        changes = [change.removeprefix("/etc/mailraft/") for change in each.changes]
+        changes = [re.sub("^/etc/mailraft(-web)?/", "", change) for change in each.changes]
         if len(changes) > CHANGES_SHOWN + 1 and not dry_run:
             changes[CHANGES_SHOWN:] = [f"and {len(changes) - CHANGES_SHOWN} more"]
         summary = ", ".join(changes) or "none"

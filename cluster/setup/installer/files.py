@@ -15,7 +15,17 @@ from .archive import Bundle
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, RefusedError
 from .manifest import FileEntry
-from .paths import FAIL2BAN_DIRECTORY, SETTINGS_DIRECTORY, TLS_CERTIFICATE, TLS_KEY, USER
+from .paths import (
+    FAIL2BAN_DIRECTORY,
+    SETTINGS_DIRECTORY,
+    TLS_CERTIFICATE,
+    TLS_KEY,
+    USER,
+    WEB_SETTINGS_DIRECTORY,
+    WEB_TLS_COPIES,
+    WEB_USER,
+    get_user,
+)
 
 CERTBOT_DIRECTORY = "/etc/letsencrypt"
 CERTBOT_HOOK = f"{CERTBOT_DIRECTORY}/renewal-hooks/deploy/mailraft"
@@ -57,6 +67,8 @@ class FilePlan:
             self._obsolete = set()
         for path in sorted(self._obsolete):
             self._plan_removal(path)
+        if not run.options.storage_only:
+            self._plan_web_tls_copies()
 
     def read(self, path: str) -> bytes | None:
         """Return the content that a file has after the plan is applied."""
@@ -139,7 +151,7 @@ class FilePlan:
             return
         if _digest(current) == self._run.state.digests[path]:
             mode = self._run.host.path(path).stat().st_mode & 0o777
-            entry = FileEntry(path, mode, "root", USER, "")
+            entry = FileEntry(path, mode, "root", get_user(path), "")
             self._changes[path] = _Change(entry, None, f"remove {path}")
         else:
             self._notes.append(
@@ -175,22 +187,37 @@ class FilePlan:
                     entry, content, f"copy {source} to {path}", needs_backup
                 )
         if manifest.tls_certificate.startswith(f"{CERTBOT_DIRECTORY}/"):
+            if manifest.has_web:
+                sources |= {path: sources[each] for path, each in WEB_TLS_COPIES.items()}
             hook = _render_certbot_hook(sources)
             self._wanted[FileEntry(CERTBOT_HOOK, 0o755, "root", "root", _digest(hook))] = hook
+
+    def _plan_web_tls_copies(self) -> None:
+        """Give the web process the certificate of the gateways, or remove it with the process."""
+        run = self._run
+        if not run.manifest.has_web and "web" not in run.state.units.values():
+            return  # The files may belong to a web process that was installed by hand.
+        for path, source in WEB_TLS_COPIES.items():
+            content = self.read(source) if run.manifest.has_web else None
+            if content != run.host.read(path):
+                entry = FileEntry(path, 0o640, "root", WEB_USER, "")
+                change = f"remove {path}" if content is None else f"copy {source} to {path}"
+                self._changes[path] = _Change(entry, content, change)
 
 
 def _render_certbot_hook(sources: dict[str, str]) -> bytes:
     lines = ["#!/bin/sh", "# Gives a renewed certificate to mailraft and Postfix.", "set -e"]
     for path, source in sources.items():
-        lines.append(f"install -g {USER} -m 0640 {shlex.quote(source)} {path}.new")
+        lines.append(f"install -g {get_user(path)} -m 0640 {shlex.quote(source)} {path}.new")
     lines.append(f"sync {' '.join(f'{path}.new' for path in sources)}")
     lines += [f"mv {path}.new {path}" for path in sources]
-    lines.append(f"sync {Path(TLS_KEY).parent}")
+    lines += sorted({f"sync {Path(path).parent}" for path in sources})
     return "\n".join([*lines, "systemctl try-reload-or-restart postfix", ""]).encode()
 
 
 def _may_be_secret(path: str) -> bool:
-    return path.startswith(SETTINGS_DIRECTORY) and not path.endswith(_PRINTABLE_SUFFIXES)
+    is_setting = path.startswith((SETTINGS_DIRECTORY, WEB_SETTINGS_DIRECTORY))
+    return is_setting and not path.endswith(_PRINTABLE_SUFFIXES)
 
 
 def _describe_conflict(path: str, current: bytes, wanted: bytes) -> str:

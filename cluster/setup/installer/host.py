@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import grp
 import http.client
 import os
@@ -129,6 +130,20 @@ class Host:
         except OSError:
             return False
         return True
+
+    def is_port_in_use(self, address: str) -> bool:
+        """Return whether another program keeps a server from listening on HOST:PORT."""
+        name, _, port = address.rpartition(":")
+        # A server on [::] also listens on IPv4, which is all that some hosts have.
+        for each in ("::", "") if name == "[::]" else (name.strip("[]"),):
+            try:
+                with socket.socket(socket.AF_INET6 if ":" in each else socket.AF_INET) as probe:
+                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                    probe.bind((each, int(port)))
+            except OSError as error:
+                if error.errno == errno.EADDRINUSE:
+                    return True
+        return False
 
     def fetch(self, url: str) -> str | None:
         """Return the body of an HTTP response with any status, or None if there is no response."""

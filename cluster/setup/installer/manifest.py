@@ -9,7 +9,7 @@ from typing import Literal
 
 FORMAT = 1
 
-ServiceKind = Literal["node", "router", "gateway", "backup"]
+ServiceKind = Literal["node", "router", "gateway", "backup", "web"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +62,10 @@ class Manifest:
     tls_key: str = ""
     backup_store: str = ""  # The directory that `backup stream` writes to, if it runs on this host.
     format: int = FORMAT
+
+    @property
+    def has_web(self) -> bool:
+        return any(each.kind == "web" for each in self.services)
 
     def to_json(self) -> str:
         return json.dumps(dataclasses.asdict(self), indent=1) + "\n"

@@ -12,3 +12,19 @@ DATA_DIRECTORY = "/var/lib/mailraft"
 STATE_DIRECTORY = f"{DATA_DIRECTORY}/installer"
 FAIL2BAN_DIRECTORY = "/etc/fail2ban"
 UNIT_DIRECTORY = "/etc/systemd/system"
+# The web process shares no file with the others, so that neither can read the other's keys.
+WEB_USER = "mailraft-web"
+WEB_SETTINGS_DIRECTORY = "/etc/mailraft-web"
+WEB_LOG_DIRECTORY = "/var/log/mailraft-web"
+WEB_KEY = f"{WEB_SETTINGS_DIRECTORY}/web.secret"
+# These are the web process's copies, with the file from which each is made.
+WEB_TLS_COPIES = {
+    f"{WEB_SETTINGS_DIRECTORY}/tls/privkey.pem": TLS_KEY,
+    f"{WEB_SETTINGS_DIRECTORY}/tls/fullchain.pem": TLS_CERTIFICATE,
+}
+
+
+def get_user(path: str) -> str:
+    """Return the user and group of the services to which a file or directory belongs."""
+    is_web = f"{path}/".startswith((f"{WEB_SETTINGS_DIRECTORY}/", f"{WEB_LOG_DIRECTORY}/"))
+    return WEB_USER if is_web else USER

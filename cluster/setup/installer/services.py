@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import tomllib
 from collections.abc import Callable, Iterable
 
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, QuorumError, RefusedError
 from .manifest import Service
-from .paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY, USER
+from .paths import TLS_CERTIFICATE, TLS_KEY, UNIT_DIRECTORY, USER, get_user
 
 QUORUM_MODULE = "mailraft.cluster.setup.quorum"
 _POLL_S = 0.5
@@ -69,7 +70,7 @@ class ServicePlan:
         self._services = [
             each
             for each in run.manifest.services
-            if not (run.options.storage_only and each.kind == "gateway")
+            if not (run.options.storage_only and each.kind in ("gateway", "web"))
         ]
 
     def check_settings(self) -> None:
@@ -88,7 +89,7 @@ class ServicePlan:
             if service.config and (checks_all or self._find_reason_to_start(service)):
                 result = self._host.try_run(
                     *(f"{self._directory}/bin/mailraft", "config", "check", service.config),
-                    user=USER,
+                    user=get_user(service.config),
                     environment=self._read_environment(service),
                 )
                 if result.returncode:
@@ -108,6 +109,7 @@ class ServicePlan:
             self._host.run("systemctl", "daemon-reload")
             run.state.fingerprints["systemd"] = fingerprint
         run.save_state()
+        self._services = [each for each in self._services if not self._yields_port(each)]
         for service in self._services:
             is_enabled = not self._host.try_run("systemctl", "is-enabled", service.unit).returncode
             if not is_enabled and run.announce(f"enable {service.unit}"):
@@ -130,6 +132,28 @@ class ServicePlan:
                     )
                     break
                 self._host.sleep(_POLL_S)
+
+    def _yields_port(self, service: Service) -> bool:
+        """Return whether to leave the web process stopped, because a web server has its port.
+
+        Mail works without it. If it were enabled, it could take the port at the next boot.
+        """
+        if service.kind != "web" or _get_pid(self._run, service.unit):
+            return False
+        try:
+            values = tomllib.loads((self._read(service.config) or b"").decode("utf-8-sig"))
+            variables = self._read_environment(service)
+            address = variables.get("MAILRAFT_LISTEN_ADDRESS") or str(values["listen_address"])
+            if not self._host.is_port_in_use(address):
+                return False
+        except (ValueError, KeyError, OverflowError):
+            return False  # `mailraft config check` reports a damaged file.
+        self._run.note(
+            f"{service.unit} is not started, because another program listens on {address}; run "
+            "`mailraft setup` with `--set web.listen_address=127.0.0.1:8400` and let that web "
+            "server forward to it (docs/setup.md#the-web-process), or with --no-web"
+        )
+        return True
 
     def _find_reason_to_start(self, service: Service) -> str:
         """Return why a service must be started or restarted, or "" if it is up to date."""

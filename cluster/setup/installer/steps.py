@@ -38,7 +38,7 @@ def install(run: Installation, bundle: Bundle) -> None:
     system.install_packages(run)
     if postfix and not postfix.is_installed:
         PostfixPlan(run).check()
-    system.create_user(run)
+    system.create_users(run)
     system.create_directories(run)
     directory = program.install(run, bundle)
     plan = services.ServicePlan(run, directory, files.read)

@@ -1,4 +1,4 @@
-"""Installs the Debian packages, the user and the directories that mailraft needs."""
+"""Installs the Debian packages, the users and the directories that mailraft needs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,18 @@ from pathlib import PurePosixPath
 
 from .context import Installation
 from .host import make_directory, sync_directory
-from .paths import DATA_DIRECTORY, LOG_DIRECTORY, SETTINGS_DIRECTORY, TLS_KEY, USER
+from .paths import (
+    DATA_DIRECTORY,
+    LOG_DIRECTORY,
+    SETTINGS_DIRECTORY,
+    TLS_KEY,
+    USER,
+    WEB_LOG_DIRECTORY,
+    WEB_SETTINGS_DIRECTORY,
+    WEB_TLS_COPIES,
+    WEB_USER,
+    get_user,
+)
 
 _PACKAGES = ("python3-venv", "logrotate")
 # fail2ban needs the last two to read the journal and to ban an address.
@@ -40,32 +51,36 @@ def install_packages(run: Installation) -> None:
     host.run(*_APT, "install", "--yes", "--no-install-recommends", "--no-remove", *missing)
 
 
-def create_user(run: Installation) -> None:
-    if not run.host.has_user(USER) and run.announce(f"create the user {USER}"):
-        options = ("--system", "--user-group", "--no-create-home", "--shell=/usr/sbin/nologin")
-        run.host.run("useradd", *options, USER)
+def create_users(run: Installation) -> None:
+    options = ("--system", "--user-group", "--no-create-home", "--shell=/usr/sbin/nologin")
+    for user in (USER, WEB_USER) if run.manifest.has_web else (USER,):
+        if not run.host.has_user(user) and run.announce(f"create the user {user}"):
+            run.host.run("useradd", *options, user)
 
 
 def create_directories(run: Installation) -> None:
     """Create the missing directories. The permissions of existing ones are not changed."""
     manifest = run.manifest
+    copies = (TLS_KEY, *(WEB_TLS_COPIES if manifest.has_web else ()))
     settings = {
         str(parent)
-        for path in (TLS_KEY, *(each.path for each in manifest.files))
+        for path in (*copies, *(each.path for each in manifest.files))
         for parent in PurePosixPath(path).parents
         if parent.is_relative_to(SETTINGS_DIRECTORY)
+        or parent.is_relative_to(WEB_SETTINGS_DIRECTORY)
     }
     # systemd would create the data directories too, but the settings are checked before that.
     writable = [f"{DATA_DIRECTORY}/node-{each.node}" for each in manifest.services if each.node]
     writable += filter(None, (LOG_DIRECTORY, manifest.backup_store))
+    writable += [WEB_LOG_DIRECTORY] if manifest.has_web else []
     directories = [(each, 0o750, "root") for each in sorted(settings)]
-    for path, mode, owner in directories + [(each, 0o700, USER) for each in writable]:
+    for path, mode, owner in directories + [(each, 0o700, get_user(each)) for each in writable]:
         target = run.host.path(path)
         if not target.exists() and run.announce(f"create the directory {path}"):
             # The rename ensures that an interrupted run leaves no directory with the wrong owner.
             temporary = target.with_name(f".{target.name}.mailraft-tmp")
             make_directory(temporary)
-            run.host.set_permissions(temporary, mode, owner, USER)
+            run.host.set_permissions(temporary, mode, owner, get_user(path))
             temporary.rename(target)
             sync_directory(target.parent)
     store = manifest.backup_store
