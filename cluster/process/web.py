@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from ipaddress import ip_network
 
@@ -23,6 +24,7 @@ from mailraft.gateway.maillog.writer import MailLog
 from mailraft.web.core.options import WebOptions
 from mailraft.web.server import WebServer
 from mailraft.wire.credentials import AnyCredentials, CannotListenError
+from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
 
 DEADLINE_S = 10.0  # This outlasts a leader election.
@@ -42,6 +44,9 @@ class WebProcess:
         registry: CollectorRegistry = REGISTRY,
     ) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._audit = AuditLog(settings.audit_file)
+        # Without a file, the entries go to the process log and follow its rule for names.
+        self._pseudonymize = None if settings.audit_file else choose_pseudonyms(settings, log_key)
         server, *fallbacks = settings.servers
         options = WebOptions(
             key=_read_key(settings),
@@ -59,7 +64,7 @@ class WebProcess:
             ).read,
             registry=registry,
             mail_log=MailLog(choose_pseudonyms(settings, log_key)),
-            audit=AuditLog(settings.audit_file).record,
+            audit=self._record_audit,
             connections_max=settings.connections_max,
         )
         if (tls := options.tls) is not None:
@@ -87,6 +92,13 @@ class WebProcess:
     async def stop(self, grace_s: float) -> None:
         await self._server.stop(grace_s)
         await self._client.close()
+
+    def _record_audit(self, entry: AuditEntry) -> None:
+        if self._pseudonymize is not None:
+            names = (str(entry.caller or ""), entry.account)
+            caller, account = (each and self._pseudonymize(each) for each in names)
+            entry = replace(entry, caller=caller, account=account)
+        self._audit.record(entry)
 
 
 def _read_key(settings: WebSettings) -> bytes:
