@@ -269,7 +269,7 @@ def _print_report(report: SetupReport, *, dry_run: bool) -> None:
         print_text("dry run: nothing was changed")
     rows = []
     for each in report.hosts:
-        changes = [re.sub("^/etc/mailraft(-web)?/", "", change) for change in each.changes]
+        changes = [re.sub("^/etc/mailraft[/-]", "", change) for change in each.changes]
         if len(changes) > CHANGES_SHOWN + 1 and not dry_run:
             changes[CHANGES_SHOWN:] = [f"and {len(changes) - CHANGES_SHOWN} more"]
         summary = ", ".join(changes) or "none"

@@ -53,7 +53,7 @@ def test_a_bundle_has_only_the_keys_of_its_host(admin: Administrator) -> None:
     for number, extra in (1, []), (2, ["backup-mail2"]), (3, ["router-mail3"]):
         bundle = admin.open_bundle(f"mail{number}")
         content = b"".join(map(bundle.read, bundle.names))
-        own = [f"{name}-mail{number}" for name in ("gateway", "doctor", "auditor")]
+        own = [f"{name}-mail{number}" for name in ("gateway", "doctor", "auditor", "web")]
         assert {name for name in keys if keys[name] in content} == {f"node-{number}", *own, *extra}
         assert stat.S_IMODE(bundle.path.stat().st_mode) == 0o600
         modes = {Path(each.path).name: each.mode for each in bundle.manifest.files}
@@ -109,11 +109,11 @@ def test_many_cores_get_several_processes(admin: Administrator) -> None:
     host.install(bundle, kinds=())
     files = [host.locate(each.config) for each in bundle.manifest.services]
     loaded = [settings.load(settings.infer_settings_class(each), each) for each in files]
-    nodes, gateways = loaded[:4], loaded[4:]
+    nodes, gateways = loaded[:4], loaded[4:8]
     addresses = [address for each in nodes for address in settings.list_listeners(each).values()]
-    addresses += [each.metrics_address for each in gateways]
-    assert len(set(addresses)) == 4 * 3 + 4
-    assert len({each.audit_file for each in loaded}) == 8
+    addresses += [each.metrics_address for each in loaded[4:]]
+    assert len(set(addresses)) == 4 * 3 + 4 + 1
+    assert len({each.audit_file for each in loaded}) == 9
     assert all(each.reuse_port and each.log_addresses and each.pop3s_address for each in gateways)
     assert gateways[0].server.startswith(get_address(2))
 
@@ -135,7 +135,7 @@ def test_extra_settings_reach_the_hosts_with_their_files(admin: Administrator) -
     assert admin.read_settings("mail2", "node-2")["block_cache_bytes"] == "2G"
     manifest = admin.open_bundle("mail1").manifest
     assert manifest.postfix_main["message_size_limit"] == "1000"
-    assert "/etc/mailraft/rspamd.secret" in manifest.services[-1].inputs
+    assert "/etc/mailraft/rspamd.secret" in manifest.services[1].inputs
     (admin.directory / "rspamd.secret").write_text("two")
     assert _list_changes(admin.setup()) == [["rspamd.secret"]] * 2
     assert admin.read_bundle("mail1")["rspamd.secret"] == b"two"
@@ -272,7 +272,7 @@ def test_certificates_are_renewed_before_they_expire(admin: Administrator) -> No
 def test_each_step_of_replacing_the_ca_reaches_the_bundles(admin: Administrator) -> None:
     """The setup distributes what `certs rotate` has changed, and reissues nothing itself."""
     admin.create(*name_hosts(1))
-    for step, count in ("trust", 1), ("sign", 9), ("forget", 1):
+    for step, count in ("trust", 2), ("sign", 12), ("forget", 2):
         admin.run_json("certs", "rotate", f"--authority={step}", "--dir=mail/certs")
         report = admin.setup()
         assert (len(_list_changes(report)[0]), report["issued_certificates"]) == (count, [])
