@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from mailraft.web.status import AlarmRunbook
 
 NO_RESPONSE = "no-response"  # A web process raises this alarm if it cannot read the status.
-_ALERTS = "docs/observability.md#mailraft"
 _COLD = AlarmRunbook(
     "Check the bucket, its credentials and the key file. New and recent mail is not affected.",
     ("mailraft cold status", "mailraft cold check"),
@@ -58,19 +57,19 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
     "node-slow": AlarmRunbook(
         "Check the CPU load of the host. Run more nodes on it, or move shards to other nodes.",
         ("mailraft top", "mailraft hot"),
-        f"{_ALERTS}loopheld",
+        "docs/observability.md#mailraftloopheld",
     ),
     "clock-off": AlarmRunbook(
         "Synchronize the clock of the node's host with an NTP server.",
         ("mailraft doctor --only clock",),
-        f"{_ALERTS}clockoff",
+        "docs/observability.md#mailraftclockoff",
     ),
     "disk-full": _DISK,
     "disk-nearly-full": _DISK,
     "disk-slow": AlarmRunbook(
         "Drain the node while you look for a failing disk or for other processes that use it.",
         ("mailraft node drain NODE",),
-        f"{_ALERTS}flushslow",
+        "docs/observability.md#mailraftflushslow",
     ),
     "damaged": AlarmRunbook(
         "Keep the node's data directory, check its disk, and restore the affected accounts from a "
@@ -93,7 +92,7 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         "Save a copy of the node's data directory, and report the problem. If a majority of the "
         "replicas agrees, this one is rebuilt automatically.",
         ("mailraft debug bundle",),
-        f"{_ALERTS}replicadiverged",
+        "docs/observability.md#mailraftreplicadiverged",
     ),
     "copies-kept": AlarmRunbook(
         "Delete the copies when you are sure that the forced recovery has lost no mail.",
@@ -104,7 +103,7 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         "Start or replace the node that is behind. Do not delete the witness's data, which is the "
         "second copy of the recent mail.",
         ("mailraft node list",),
-        f"{_ALERTS}witnessloggrowing",
+        "docs/observability.md#mailraftwitnessloggrowing",
     ),
     "cold-unavailable": _COLD,
     "cold-stalled": _COLD,

@@ -11,7 +11,7 @@ from ipaddress import ip_network
 from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
-from mailraft.client import AsyncClient, metrics
+from mailraft.client import AsyncClient, Consistency, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.certs import web_key
 from mailraft.cluster.ops.status import fetch_cluster_status
@@ -75,6 +75,8 @@ class WebProcess:
             name=settings.certificate or "web",
             insecure=settings.insecure,
             deadline_s=DEADLINE_S,
+            # A request must see what another web process or a command has just written.
+            reads={"consistency": Consistency.LEASE},
             lease_reads=settings.lease_reads,
         )
         metrics.register(self._client, registry)

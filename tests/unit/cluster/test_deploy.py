@@ -26,7 +26,10 @@ COMPOSE = (ROOT / "deploy/container/compose.yaml").read_text("utf-8")
 SYSTEMD = ROOT / "deploy/systemd"
 NODE, ROUTER = SYSTEMD / "mailraft-node@.service", SYSTEMD / "mailraft-router.service"
 GATEWAY = SYSTEMD / "mailraft-gateway.service"
-UNITS = pytest.mark.parametrize("unit", [NODE, ROUTER, GATEWAY], ids=["node", "router", "gateway"])
+WEB = SYSTEMD / "mailraft-web.service"
+UNITS = pytest.mark.parametrize(
+    "unit", [NODE, ROUTER, GATEWAY, WEB], ids=["node", "router", "gateway", "web"]
+)
 # In tenths of the `systemd-analyze security` score, where 0 is best and 100 is worst.
 EXPOSURE_MAX = 20
 needs_systemd_analyze = pytest.mark.skipif(
