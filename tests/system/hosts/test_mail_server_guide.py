@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import textwrap
@@ -15,6 +16,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import urlencode
 
 import pytest
 
@@ -29,7 +31,9 @@ FIRST_HOSTS = ("mail1", "mail2", "mail3")
 ADDRESSES = {f"mail{n}": f"10.0.0.{n}" for n in range(1, 5)} | {"workstation": "10.0.0.9"}
 CERTIFICATES = "/etc/letsencrypt/live/mail.example.org"
 SUBJECT = "Subject: Harbour walk on Saturday"
+WEB_URL = "https://mail.example.org"
 NEW_VERSION = "99.0.0"
+_CSRF_TOKEN = re.compile(r'name="csrf_token" value="(.+?)"')
 _APT_PROGRESS = re.compile(
     r"Reading package lists.*^Processing triggers.*?\n", re.DOTALL | re.MULTILINE
 )
@@ -100,6 +104,18 @@ class Site:
             return SUBJECT in self.run(fetch)
 
         wait_until(has_arrived, f"mail {self.sent} to arrive")
+
+    def browse(self, user: str, host: str, path: str, *options: str) -> str:
+        """Request a page from one host with a user's cookies. curl verifies the certificate."""
+        return self.run(
+            f"curl --silent --show-error --fail-with-body --location --connect-to ::{host}: "
+            f"--cookie ~/{user}.jar --cookie-jar ~/{user}.jar {shlex.join(options)} {WEB_URL}{path}"
+        )
+
+    def submit(self, user: str, host: str, path: str, **fields: str) -> str:
+        """Fill in the form on a page, and return the page that follows."""
+        fields["csrf_token"] = _CSRF_TOKEN.findall(self.browse(user, host, path))[0]
+        return self.browse(user, host, path, "--data", urlencode(fields))
 
     def wait_until_healthy(self) -> None:
         """Wait until the cluster has no alarm."""
@@ -181,6 +197,56 @@ def test_three_hosts_from_nothing(site: Site) -> None:
         assert site[host].run("postconf -Fh submission/inet/chroot") == "y\n"
 
 
+def test_web_pages_and_provisioning(site: Site) -> None:
+    """A token creates an account, whose user logs in on one host and continues on another."""
+    [link] = re.findall(r"/login/link/\w+", site.follow("## Log in to the web pages"))
+    site.browse("admin", "mail1", link)
+    assert "mail3-1" in site.browse("admin", "mail2", "/admin/status")
+
+    token = json.loads(site.run("mailraft token create billing --json"))["token"]
+    name, old, new = "bob@example.org", "the-first-passphrase", "the-second-passphrase"
+    body = json.dumps({"id": name, "password": old})
+    site.browse("api", "mail3", "/api/v1/accounts", "--oauth2-bearer", token, "--json", body)
+    assert name in site.submit("bob", "mail3", "/login", name=name, password=old)
+    fields = {"current_password": old, "password": new, "repeated_password": new}
+    assert "has been changed" in site.submit("bob", "mail2", "/account/password", **fields)
+    imap = f"curl --silent imaps://mail.example.org --user {name}"
+    assert "INBOX" in site.run(f"{imap}:{new}")
+    assert site["workstation"].try_run(f"{imap}:{old}").returncode == 67  # The login is denied.
+    assert name in site["mail2"].run("cat /var/log/mailraft-web/web.audit.jsonl")
+    assert "<port>993</port>" in site.browse(
+        "api", "mail1", f"/mail/config-v1.1.xml?emailaddress={name}"
+    )
+
+
+def test_the_web_process_has_its_own_user(site: Site) -> None:
+    """The web process can read neither mail nor the other keys, and only it reads the web key."""
+    host = site["mail1"]
+    pid, _ = site.list_processes("mail1")["mailraft-web"]
+    assert host.run(f"stat --format=%U /proc/{pid}") == "mailraft-web\n"
+    for path, reader in (
+        ("/etc/mailraft-web/web.secret", "mailraft-web"),
+        ("/etc/mailraft/certs/gateway.key", "mailraft"),
+        ("/var/lib/mailraft/node-1", "mailraft"),
+    ):
+        for user in ("mailraft", "mailraft-web", "nobody"):
+            can_read = host.try_run(f"runuser -u {user} -- test -r {path}").returncode == 0
+            assert can_read == (user == reader), (user, path)
+
+
+def test_a_member_sends_as_a_team_mailbox(site: Site) -> None:
+    """Postfix accepts the team's address as the sender of a member, and of nobody else."""
+    site.run("mailraft share create help@example.org --member alice")
+    send = (
+        "curl --silent --show-error --ssl-reqd smtp://mail.example.org:587 --upload-file "
+        "tests/data/plain.eml --mail-from help@example.org --mail-rcpt help@example.org --user"
+    )
+    site.run(f"{send} alice:secret")
+    wait_until(lambda: "Harbour" in site.run("mailraft mail list help@example.org"), "the mail")
+    site.run("echo secret | mailraft account create carol --password-stdin")
+    assert "553" in site.run(f"{send} carol:secret || true")
+
+
 def test_a_repeated_installation_changes_nothing(site: Site) -> None:
     """The same bundle restarts nothing, and the bundle of another host is refused."""
     before = site.list_processes("mail1")
@@ -192,7 +258,7 @@ def test_a_repeated_installation_changes_nothing(site: Site) -> None:
 
 
 def test_local_edits_survive_a_change(site: Site) -> None:
-    """A new domain restarts only the gateway, and keeps edits of its settings and of Postfix."""
+    """A new domain restarts no node, and keeps edits of the gateway's settings and of Postfix."""
     host = site["mail1"]
     host.run("printf '\\nspam_to_junk = true\\n' >> /etc/mailraft/gateway.toml")
     host.run("postconf message_size_limit=20000000")
@@ -203,7 +269,10 @@ def test_local_edits_survive_a_change(site: Site) -> None:
     print(host.run("sh mail1.bundle"))
 
     after = site.list_processes("mail1")
-    assert [unit for unit in before if before[unit] != after[unit]] == ["mailraft-gateway"]
+    assert [unit for unit in before if before[unit] != after[unit]] == [
+        "mailraft-gateway",
+        "mailraft-web",
+    ]
     settings = host.run("cat /etc/mailraft/gateway.toml")
     assert "example.net" in settings
     assert "spam_to_junk" in settings
@@ -240,9 +309,27 @@ def test_fail2ban_logrotate_and_certbot_hook(site: Site, tmp_path: Path) -> None
     host.write(f"{CERTIFICATES}/fullchain.pem", certificate)
     host.write(f"{CERTIFICATES}/privkey.pem", key, 0o600)
     host.run("/etc/letsencrypt/renewal-hooks/deploy/mailraft")
-    for port in ("993", "587 -starttls smtp"):
+    for port in ("443", "993", "587 -starttls smtp"):
         connect = f"openssl s_client -connect mail2:{port}"
         wait_until(lambda c=connect: certificate in host.try_run(c).stdout, "the new certificate")
+
+
+def test_fail2ban_and_logrotate_cover_the_web_process(site: Site) -> None:
+    """Failed logins on the pages close port 443 to an address, and the audit log is rotated."""
+    host, client = site["mail2"], site["mail4"]
+    curl = f"curl --silent --max-time 20 --connect-to ::mail2: {WEB_URL}/login"
+    token = _CSRF_TOKEN.findall(client.run(f"{curl} --cookie-jar jar"))[0]
+    form = shlex.quote(urlencode({"csrf_token": token, "password": "wrong"}))
+
+    def guess() -> bool:
+        login = f"{curl} --cookie jar --data {form} --data name=$user$RANDOM"
+        client.run(f"for user in a b c d; do {login} & done; wait")
+        return ADDRESSES[client.name] in host.run("nft list ruleset")
+
+    wait_until(guess, "the ban")
+    assert client.try_run(curl).returncode == 7  # The connection is refused.
+    host.run("fail2ban-client unban --all; logrotate --force /etc/logrotate.d/mailraft-web")
+    host.run("test -s /var/log/mailraft-web/web.audit.jsonl.1")
 
 
 def test_renewed_cluster_certificates_need_no_restart(site: Site) -> None:
@@ -263,6 +350,7 @@ def test_mail_is_delivered_while_a_host_is_down(site: Site) -> None:
     site.change("--set node.stop_grace_s=6", *FIRST_HOSTS)
     site["mail3"].kill()
     site.deliver("mail1", "mail2")
+    assert "bob@example.org" in site.browse("bob", "mail1", "/")  # He logged in on mail3.
 
     before = site.list_processes("mail2")
     refused = site["mail2"].try_run("sh mail2.bundle --timeout 0")
@@ -300,7 +388,7 @@ def test_upgrade(site: Site) -> None:
     site.follow("### Upgrade")
     for host in FIRST_HOSTS:
         programs = [program for _, program in site.list_processes(host).values()]
-        assert len(programs) == 2
+        assert len(programs) == 3
         assert all(each.startswith(f"/opt/mailraft-{NEW_VERSION}/") for each in programs)
         site[host].run("mailraft doctor")
     assert site.run("mailraft upgrade status").count(NEW_VERSION) >= len(FIRST_HOSTS)
@@ -340,7 +428,7 @@ def test_more_processes_and_backups_after_an_interruption(site: Site) -> None:
     print(host.run("cat log; sh mail4.bundle"))
     assert sorted(site.list_processes("mail4")) == [
         *("mailraft-backup", "mailraft-gateway", "mailraft-gateway@2"),
-        *("mailraft-node@4", "mailraft-node@5"),
+        *("mailraft-node@4", "mailraft-node@5", "mailraft-web"),
     ]
     site.deliver("mail4", "mail4")
     listing = "mailraft backup list --store /srv/backup --json"
@@ -351,3 +439,21 @@ def test_more_processes_and_backups_after_an_interruption(site: Site) -> None:
     host.run("systemctl stop mailraft-gateway")
     site.deliver("mail4", "mail4")
     _guess_until_banned(site["mail1"], host)
+
+
+def test_removing_the_web_process_and_adding_it_beside_a_web_server(site: Site) -> None:
+    """A removal leaves no key, and another program keeps port 443 when the process returns."""
+    host = site["mail3"]
+    site.change("--no-web", "mail3")
+    host.run("sh mail3.bundle")
+    assert "mailraft-web" not in site.list_processes("mail3")
+    assert host.run("find /etc/mailraft-web -type f") == ""
+
+    host.run("mkdir /srv/www; systemd-run python3 -m http.server --directory /srv/www 443")
+    wait_until(lambda: host.run("ss -Hltn sport = 443"), "the web server")
+    site.change("--web", "mail3")
+    assert "another program listens" in host.run("sh mail3.bundle")
+    assert "is in use by python3" in host.try_run("mailraft doctor --only ports").stdout
+    site.change("--set web.listen_address=[::]:8443", "mail3")
+    host.run("sh mail3.bundle; mailraft doctor --only units --only ports --only web")
+    assert "bob@example.org" in site.browse("bob", "mail3", ":8443/")
