@@ -14,6 +14,7 @@ from aiohttp.http import HttpProcessingError
 from mailraft.client import AsyncClient
 from mailraft.gateway.listeners.sockets import start_server
 from mailraft.gateway.readiness import ReadinessProbe
+from mailraft.web.api import roundcube
 from mailraft.web.api import routes as api
 from mailraft.web.autoconfig import routes as autoconfig
 from mailraft.web.core import static
@@ -28,6 +29,7 @@ PROBE_INTERVAL_S: Final = 5.0
 ROUTES: Final = WebRoutes(
     static.ROUTES,
     api.ROUTES,
+    roundcube.ROUTES,
     autoconfig.ROUTES,
     password.ROUTES,
     second_factor.ROUTES,
