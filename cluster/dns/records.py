@@ -88,6 +88,13 @@ def build_endpoints(host: str, ports: Mapping[str, int | None]) -> MailEndpoints
     )
 
 
+def assume_server(hostname: str) -> PublicServer:
+    """Returns the server that `mailraft setup` installs by default. Raises SettingsError."""
+    host = parse_dns_name(hostname)
+    ports = dict.fromkeys(("imaps", "imap", "submission", "sieve"))
+    return PublicServer(host, build_endpoints(host, ports), f"https://{host}")
+
+
 def list_records(domain: str, server: PublicServer) -> list[DnsRecord]:
     """Returns the records for the zone of a domain. Raises SettingsError for an invalid name."""
     domain, host = parse_dns_name(domain), parse_dns_name(server.hostname)

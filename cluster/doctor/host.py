@@ -96,6 +96,7 @@ class DiagnosedHost:
     processes: list[Process[ProcessSettings]] = field(default_factory=list)
     load_errors: dict[ProcessFile, SettingsError] = field(default_factory=dict)
     name_server: tuple[str, int] | None = None  # This replaces the resolver of the host.
+    domains: list[str] = field(default_factory=list)  # These replace the gateway's in DNS checks.
 
     def get_user(self, file: ProcessFile) -> str:
         """Return the name of the user that runs a process."""

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.dns.lookup import DnsLookup, DnsLookupError
-from mailraft.cluster.dns.records import PublicServer, build_endpoints, list_records, parse_dns_name
+from mailraft.cluster.dns.records import (
+    PublicServer,
+    assume_server,
+    build_endpoints,
+    list_records,
+    parse_dns_name,
+)
 from mailraft.cluster.doctor.certificates import is_name_covered
 from mailraft.cluster.doctor.domain_records import LOOKUP_ADVICE, RecordChecker
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
+from mailraft.cluster.doctor.postfix import find_gateway
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.fields import is_local_listener
@@ -24,19 +32,21 @@ _RESERVED = re.compile(
 
 
 def check_dns(host: DiagnosedHost) -> Iterator[Finding]:
-    gateway = next((p.settings for p in host.select(GatewaySettings) if p.settings.domains), None)
-    if gateway is None or (host.is_local_cluster and not host.name_server):
-        yield Finding.skipped("DNS", "no gateway on this host has public mail domains")
+    gateways = [each.settings for each in host.select(GatewaySettings)]
+    if not gateways:
+        yield Finding.skipped("DNS", "this host runs no gateway")
         return
-    web = next((each.settings for each in host.select(WebSettings)), None)
+    gateway = find_gateway(host) or gateways[0]
+    if not (domains := host.domains or ([] if host.is_local_cluster else gateway.domains)):
+        yield Finding.skipped("DNS", "the gateway has no public domain, and --domain names none")
     lookup = None
-    for domain in gateway.domains:
+    for domain in domains:
         if _RESERVED.fullmatch(domain) and not host.name_server:
             yield Finding.skipped(domain, "a reserved domain is checked only with --name-server")
             continue
         try:
             lookup = lookup or DnsLookup(host.name_server)
-            yield from _check_domain(lookup, domain, gateway, web)
+            yield from _check_domain(lookup, domain, host, gateway)
         except SettingsError as error:
             advice = "use public names in the gateway's settings `name` and `domains`"
             yield Finding.skipped(domain, error.message, advice)
@@ -46,20 +56,26 @@ def check_dns(host: DiagnosedHost) -> Iterator[Finding]:
 
 
 def _check_domain(
-    lookup: DnsLookup, domain: str, gateway: GatewaySettings, web: WebSettings | None
+    lookup: DnsLookup, domain: str, host: DiagnosedHost, gateway: GatewaySettings
 ) -> Iterator[Finding]:
-    server = _describe_server(gateway, web)
+    if host.is_local_cluster:  # It has no public name, so this follows `mailraft domain dns`.
+        web, server = None, assume_server(f"mail.{domain}")
+    else:
+        web = next((each.settings for each in host.select(WebSettings)), None)
+        server = _describe_server(gateway, web)
     checker = RecordChecker(lookup, server.hostname)
     for record in list_records(domain, server):
         yield checker.check(record)
-        # The certificate of a reverse proxy is unknown here.
-        has_own_tls = web is not None and web.tls_certificate and not web.trusted_proxies
-        if record.type == "CNAME" and web and has_own_tls and not is_name_covered(web, record.name):
-            yield Finding.warning(
-                record.name,
-                "no certificate of the web process covers this name, which Thunderbird uses",
-                f"obtain a certificate that also covers {record.name}",
-            )
+        if record.type == "CNAME" and web is not None:
+            yield from _check_certificate(web, record.name)
+
+
+def _check_certificate(web: WebSettings, name: str) -> Iterator[Finding]:
+    # The certificate of a reverse proxy is unknown, and the settings check reports a broken one.
+    with suppress(OSError):
+        if web.tls_certificate and not web.trusted_proxies and not is_name_covered(web, name):
+            message = "no certificate of the web process covers this name, which Thunderbird uses"
+            yield Finding.warning(name, message, f"obtain a certificate that also covers {name}")
 
 
 def _describe_server(gateway: GatewaySettings, web: WebSettings | None) -> PublicServer:

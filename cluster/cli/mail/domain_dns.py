@@ -51,7 +51,7 @@ def dns(
         if no_web and web_host is not None:
             raise SettingsError("--web-host and --no-web contradict each other")
         domain = records.parse_dns_name(domain)
-        server = _find_server(domain) if hostname is None else _assume_server(hostname)
+        server = _find_server(domain) if hostname is None else records.assume_server(hostname)
         if pop3 and not server.endpoints.choose(MailProtocol.POP3):
             added = records.build_endpoints(server.hostname, {"pop3s": None, "pop3": None})
             endpoints = MailEndpoints(server.endpoints.endpoints + added.endpoints)
@@ -73,7 +73,7 @@ def _find_server(domain: str) -> records.PublicServer:
     directory = find_setup_directory()
     if directory is None or not directory.description.exists():
         print_warnings([f"assuming the mail server mail.{domain}; name another with --hostname"])
-        return _assume_server(f"mail.{domain}")
+        return records.assume_server(f"mail.{domain}")
     from mailraft.cluster.setup import web_process
     from mailraft.cluster.setup.description_file import DescriptionChanges, DescriptionFile
 
@@ -86,9 +86,3 @@ def _find_server(domain: str) -> records.PublicServer:
         web_process.list_endpoints(description),
         web_process.find_web_url(description),
     )
-
-
-def _assume_server(hostname: str) -> records.PublicServer:
-    host = records.parse_dns_name(hostname)
-    ports = dict.fromkeys(("imaps", "imap", "submission", "sieve"))
-    return records.PublicServer(host, records.build_endpoints(host, ports), f"https://{host}")

@@ -47,6 +47,14 @@ def doctor(
     skip: Annotated[
         list[str], typer.Option(metavar="CHECK", help="Omit this check; may be repeated.")
     ] = [],  # noqa: B006  # as above
+    domains: Annotated[
+        list[str],
+        typer.Option(
+            "--domain",
+            metavar="DOMAIN",
+            help="Domain for the DNS check, instead of the gateway's; may be repeated.",
+        ),
+    ] = [],  # noqa: B006  # as above
     name_server: Annotated[
         str | None,
         typer.Option(
@@ -71,6 +79,7 @@ def doctor(
     Example: mailraft doctor --only certificates --only disks
     """
     from mailraft.cluster.dns.lookup import parse_name_server
+    from mailraft.cluster.dns.records import parse_dns_name
     from mailraft.cluster.doctor.checks import run_check, select_checks
     from mailraft.cluster.doctor.host import discover_host
 
@@ -80,7 +89,7 @@ def doctor(
         names = select_checks(only, [*skip, "delivery"] if dry_run else skip)
         resolver = None if name_server is None else parse_name_server(name_server)
         host = discover_host(directory or _choose_directory(), user, postfix_directory)
-        host.name_server = resolver
+        host.name_server, host.domains = resolver, list(map(parse_dns_name, domains))
         for name in names:
             for finding in run_check(name, host):
                 counts[finding.status] += 1

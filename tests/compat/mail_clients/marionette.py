@@ -70,8 +70,10 @@ def run_thunderbird(profile):
     lines = [f'user_pref("{name}", {json.dumps(value)});\n' for name, value in PREFERENCES.items()]
     (profile / "user.js").write_text("".join(lines))
     options = ["--headless", "--marionette", "--remote-allow-system-access", "--profile", profile]
+    environment = os.environ | {"HOME": str(profile)}
     with (
-        run_server(["thunderbird", *options], PORT, env=os.environ | {"HOME": str(profile)}),
+        (profile / "stderr.log").open("wb") as log,
+        run_server(["thunderbird", *options], PORT, env=environment, stderr=log),
         socket.create_connection(("127.0.0.1", PORT), DEADLINE_S) as connection,
         connection.makefile("rwb") as stream,
     ):

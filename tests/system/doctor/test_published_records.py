@@ -26,6 +26,8 @@ def test_printed_records(tmp_path, monkeypatch):
     ]
     administrator.create(*name_hosts(1), *options)
     host.install(administrator.open_bundle("mail1"), kinds=())
+    # The installer makes this copy for the web process.
+    shutil.copytree(host.locate("/etc/mailraft/tls"), host.locate("/etc/mailraft-web/tls"))
 
     def check(records):
         zone = f"mail.example.org. A 192.0.2.1\n{records}"

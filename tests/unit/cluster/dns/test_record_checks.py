@@ -1,10 +1,11 @@
 """Tests the check `dns` of `mailraft doctor` against a name server on loopback."""
 
+import shutil
 import socket
 
 import pytest
 
-from doctor_host import DOMAIN, HOST_NAME, InstalledHost
+from doctor_host import DOMAIN, HOST_NAME, InstalledHost, run_doctor
 from local_up import invoke
 from mailraft.cluster.dns import lookup
 from mailraft.cluster.dns.records import PublicServer, build_endpoints, format_zone, list_records
@@ -90,6 +91,21 @@ def test_wrong_record(record, published, expected):
     finding = check(record, published)
     assert expected in f"{finding.status}: {finding.message}"
     assert finding.advice
+
+
+@pytest.mark.slow
+def test_another_domain(tmp_path):
+    """With --domain, an installed host and a local cluster accept the printed records."""
+    host, local = InstalledHost(tmp_path), tmp_path / ".mailraft"
+    shutil.copytree(host.directory, local / "gateway")
+    (local / "run.json").touch()
+    assert run_doctor("--dir", local, "--only=dns").describe("skipped")
+    zone = invoke("domain dns example.net").stdout + HOSTS + "mail.example.net. A 192.0.2.1\n"
+    with serve_records(zone + "mail.example.net. AAAA 2001:db8::1\n") as address:
+        options = ("--only=dns", "--domain=example.net", f"--name-server={address}")
+        for directory, count in ((host.directory, 5), (local, 10)):
+            findings = run_doctor("--dir", directory, *options).findings
+            assert [each["status"] for each in findings] == ["ok"] * count
 
 
 def test_silent_name_server(tmp_path, monkeypatch):
