@@ -22,6 +22,7 @@ from mailraft.router.aio.batching import BatchCounts
 from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.core.hedging import HedgingPolicy
 from mailraft.router.core.retries import RetryState
+from mailraft.web.core.metrics import WebMetrics
 from mailraft.wire.credentials import Insecure
 from mailraft.wire.server.rpc_metrics import RpcMetrics
 
@@ -41,18 +42,20 @@ CHAPTERS = (
     "Node",
     "Router",
     "Gateway, in addition to its client metrics",
+    "Web process, in addition to its client metrics",
     "Client, if the application registers them",
 )
 
 
 def build_registries() -> list[CollectorRegistry]:
     """Return one registry per section of CHAPTERS, with the metrics of that section."""
-    process, calls, node, router, gateway, client = (CollectorRegistry() for _ in CHAPTERS)
+    process, calls, node, router, gateway, web, client = (CollectorRegistry() for _ in CHAPTERS)
     process.register(ProcessCollector(dict, Insecure()))
     gateway.register(MailCertificateCollector(list))
     RpcMetrics(calls)
     NodeMetrics(node)
     GatewayMetrics(gateway)
+    WebMetrics(web)
     # These fakes only need to let the collectors list their metrics.
     store = SimpleNamespace(statistics=lambda _: {}, disk_usage=lambda: DiskUsage(0, 0))
     runtime: Any = SimpleNamespace(host=None, store=store, replicas={})
@@ -73,7 +76,7 @@ def build_registries() -> list[CollectorRegistry]:
     dispatcher = cast("Any", _fake_dispatcher())
     router.register(DispatchCollector(lambda: dispatcher))
     client.register(DispatchCollector(lambda: dispatcher, "mailraft_client"))
-    return [process, calls, node, router, gateway, client]
+    return [process, calls, node, router, gateway, web, client]
 
 
 def _fake_dispatcher() -> SimpleNamespace:

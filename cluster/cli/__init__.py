@@ -32,6 +32,8 @@ COMMANDS = {
     "share": ("mailraft.cluster.cli.mail.share", "app", MAIL),
     "group": ("mailraft.cluster.cli.mail.group", "app", MAIL),
     "domain": ("mailraft.cluster.cli.mail.domain", "app", MAIL),
+    "admin": ("mailraft.cluster.cli.mail.web_admin", "app", MAIL),
+    "token": ("mailraft.cluster.cli.mail.api_token", "app", MAIL),
     "mailbox": ("mailraft.cluster.cli.mail.mailbox", "app", MAIL),
     "mail": ("mailraft.cluster.cli.mail.mail", "app", MAIL),
     "queue": ("mailraft.cluster.cli.mail.queue", "app", MAIL),

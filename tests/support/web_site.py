@@ -37,7 +37,7 @@ from mailraft.web.server import ROUTES, WebServer
 from mailraft.wire.credentials import Credentials
 from mailraft.wire.server.access import AuditEntry, Role
 
-PASSWORD = "correct horse battery"
+PASSWORD = "correct horse battery"  # noqa: S105
 WEB_KEY = bytes(range(32))
 hash_password = cache(hashes.hash_password)
 

@@ -110,7 +110,7 @@ class WebDispatcher:
             with self._running_by_network.acquire(network), self._running.acquire(None):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     return await _run(route, context)
-        except Exception as cause:
+        except Exception as cause:  # noqa: BLE001  # An unexpected one is logged.
             error = convert_error(cause)
         if f"{context.request.path}/".startswith("/api/"):
             return error.to_problem()

@@ -112,7 +112,7 @@ def _render_code_form(context: WebContext, status: int, **values: object) -> web
         return context.render("login/code.html", status, **values)
     secret = _derive_new_secret(context)
     image = segno.make_qr(format_key_uri(secret, context.caller.account_id))
-    qr_code = Markup(image.svg_inline(omitsize=True, light="#fff"))
+    qr_code = Markup(image.svg_inline(omitsize=True, light="#fff"))  # noqa: S704  # It has no text.
     key = " ".join(textwrap.wrap(secret, 4))
     return context.render("login/enrol.html", status, qr_code=qr_code, key=key, **values)
 

@@ -65,7 +65,8 @@ class SecondFactor:
 
 def generate_code(secret: str, time_ms: int) -> str:
     """Return the code that an authenticator app shows at a time."""
-    return HOTP(base64.b32decode(secret), DIGITS, SHA1()).generate(time_ms // STEP_MS).decode()
+    generator = HOTP(base64.b32decode(secret), DIGITS, SHA1())  # noqa: S303  # This is an HMAC.
+    return generator.generate(time_ms // STEP_MS).decode()
 
 
 def generate_recovery_codes() -> list[str]:
