@@ -24,6 +24,7 @@ from mailraft.web.core.options import WebOptions
 from mailraft.web.core.routes import WebRoutes
 from mailraft.web.core.services import WebServices
 from mailraft.web.login import password, second_factor
+from mailraft.web.pages import routes as pages
 
 PROBE_INTERVAL_S: Final = 5.0
 ROUTES: Final = WebRoutes(
@@ -31,6 +32,7 @@ ROUTES: Final = WebRoutes(
     api.ROUTES,
     roundcube.ROUTES,
     autoconfig.ROUTES,
+    pages.ROUTES,
     password.ROUTES,
     second_factor.ROUTES,
 )

@@ -64,13 +64,15 @@ async def plan_undelete(
     mailbox: str = "",
     since_ms: int | None = None,
     ignore_quota: bool = False,
+    max_messages: int | None = None,
 ) -> UndeletePlan:
     """Plan the undelete of a mailbox with its descendants, or of all mailboxes.
 
     With `since_ms`, all messages that were expunged at or after that time are restored. Without it,
     deleted mailboxes get the messages that they had when they were deleted. Raises OverQuotaError
     if the messages do not fit, unless `ignore_quota` is set and the cluster supports that. Raises
-    UnimplementedError if a server is older than 0.6.0.
+    UnimplementedError if a server is older than 0.6.0, and LimitReachedError if there are more
+    than `max_messages`.
     """
     if since_ms is None and not mailbox:
         raise SettingsError(
@@ -87,6 +89,11 @@ async def plan_undelete(
     planner = _Planner(plan, tree, selected)
     async for expunged in _list_messages(client, account_id, tree, selected, since_ms):
         planner.add_message(expunged)
+        if max_messages is not None and len(planner) > max_messages:
+            raise errors.LimitReachedError(
+                f"nothing was restored, because there are more than {max_messages:,} messages; "
+                "choose fewer, or ask an administrator to restore them"
+            )
     planner.finish()
     if mailbox and not plan.messages and not plan.missing:
         others = {format_path(tree.paths[key]) for key in tree.list_namesakes(mailbox)}
@@ -138,6 +145,9 @@ class _Planner:
             for key, each in tree.existing.items()
             if each.role == common_pb2.MAILBOX_ROLE_INBOX
         )
+
+    def __len__(self) -> int:
+        return len(self._messages)
 
     def add_message(self, expunged: message_service_pb2.ExpungedMessage) -> None:
         message, tree = expunged.message, self._tree

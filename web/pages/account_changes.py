@@ -1,0 +1,189 @@
+"""The page on which admins change one account or team mailbox.
+
+The name is in the query, because browsers alter some names in a path or in a hidden field. Each
+form also names the incarnation, so that an old page cannot change a later account of that name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from aiohttp import web
+
+from mailraft.accounts.administration import accounts, passwords, shares
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.errors import AdministrationError
+from mailraft.accounts.management import AccountLimits
+from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
+from mailraft.v1.account_pb2 import Account
+from mailraft.web.core.context import WebContext
+from mailraft.web.core.routes import RouteAccess, WebHandler, WebRoutes
+from mailraft.web.pages.formats import (
+    build_url,
+    format_exact_size,
+    format_number,
+)
+from mailraft.web.pages.forms import (
+    FormError,
+    read_count,
+    read_size,
+    read_text,
+    redisplay,
+    render_form,
+)
+from mailraft.web.pages.forwarding import load_forwarding_form, save_forwarding_form
+
+ROUTES: Final = WebRoutes()
+PATH: Final = "/admin/accounts"
+_Change = Callable[[WebContext, AdminContext, str], Awaitable[str | web.Response]]
+
+
+@ROUTES.get(f"{PATH}/edit", RouteAccess.DOMAIN_ADMIN)
+async def show_account(context: WebContext, error: FormError | None = None) -> web.Response:
+    admin, account = await _find_account(context)
+    name, refusal = account.account_id, ""
+    try:
+        await admin.find_changeable_account(name)
+    except AdministrationError as cause:
+        refusal = cause.message
+    saved = await load_forwarding_form(admin, name) | {
+        "max_bytes": format_exact_size(account.quota.max_bytes),
+        "max_messages": str(account.quota.max_messages or ""),
+    }
+    is_team = TEAM_ATTRIBUTE in account.attributes
+    return render_form(
+        context,
+        "admin/account.html",
+        error,
+        saved,
+        account=account,
+        is_team=is_team,
+        path=_get_list_path(account),
+        refusal=refusal,
+        passwords=await passwords.list_passwords(admin, name),
+        shares=await shares.list_shares(admin, name) if is_team else [],
+    )
+
+
+def _add_form(action: str) -> Callable[[_Change], WebHandler]:
+    """Return a decorator that adds the route of a change, which returns a notice or a page."""
+
+    def register(change: _Change) -> WebHandler:
+        @ROUTES.post(f"{PATH}/{action}", RouteAccess.DOMAIN_ADMIN)
+        @redisplay(show_account)
+        async def handle(context: WebContext) -> web.Response:
+            context.audit(context.query.get("name", ""))
+            admin, account = await _find_account(context)
+            result = await change(context, admin, account.account_id)
+            if isinstance(result, str):
+                return context.redirect(build_url(f"{PATH}/edit", name=account.account_id), result)
+            return result
+
+        return handle
+
+    return register
+
+
+_add_form("forwarding")(save_forwarding_form)
+
+
+@_add_form("quota")
+async def change_quota(context: WebContext, admin: AdminContext, name: str) -> str:
+    limits = AccountLimits(
+        max_bytes=read_size(context, "max_bytes") or 0,
+        max_messages=read_count(context, "max_messages") or 0,
+    )
+    await accounts.update_account(admin, name, limits)
+    return "The quota has been saved."
+
+
+@_add_form("password")
+async def reset_password(context: WebContext, admin: AdminContext, name: str) -> str | web.Response:
+    _refuse_own_account(context, name)
+    chosen = context.form.get("password")
+    password = chosen or passwords.generate_password()
+    await passwords.set_password(admin, name, password)
+    if chosen:
+        return "The password has been reset."
+    back = build_url(f"{PATH}/edit", name=name)
+    return context.render(
+        "new_password.html", subject=name, password=password, user=name, back=back
+    )
+
+
+@_add_form("revoke")
+async def revoke_device_password(context: WebContext, admin: AdminContext, name: str) -> str:
+    if not (device := context.query.get("device")):  # The empty name belongs to the main password.
+        raise FormError("", "Choose a device.")
+    await passwords.delete_password(admin, name, device)
+    return f"The password for {device} has been revoked."
+
+
+@_add_form("disable")
+async def disable_account(context: WebContext, admin: AdminContext, name: str) -> str:
+    _refuse_own_account(context, name)
+    await accounts.update_account(admin, name, disabled=True)
+    return "The account has been disabled."
+
+
+@_add_form("enable")
+async def enable_account(_: WebContext, admin: AdminContext, name: str) -> str:
+    await accounts.update_account(admin, name, disabled=False)
+    return "The account has been enabled."
+
+
+@_add_form("add-member")
+async def add_member(context: WebContext, admin: AdminContext, name: str) -> str:
+    await shares.add_member(admin, name, member := read_text(context, "members"))
+    return f"{member} is now a member."
+
+
+@_add_form("remove-member")
+async def remove_member(context: WebContext, admin: AdminContext, name: str) -> str:
+    await shares.remove_member(admin, name, member := context.query.get("member", ""))
+    return f"{member} is no longer a member. Any filters and shares that the member added remain."
+
+
+@ROUTES.get(f"{PATH}/delete", RouteAccess.DOMAIN_ADMIN)
+async def confirm_deletion(context: WebContext, error: FormError | None = None) -> web.Response:
+    _, account = await _find_account(context)
+    return render_form(
+        context, "admin/delete_account.html", error, account=account, path=_get_list_path(account)
+    )
+
+
+@ROUTES.post(f"{PATH}/delete", RouteAccess.DOMAIN_ADMIN)
+@redisplay(confirm_deletion)
+async def delete_account(context: WebContext) -> web.Response:
+    context.audit(context.query.get("name", ""))
+    admin, account = await _find_account(context)
+    name = account.account_id
+    _refuse_own_account(context, name)
+    if _keep_visible(context.form.get("confirmation", "")) != _keep_visible(name):
+        raise FormError("confirmation", "This is not the address, so nothing was deleted.")
+    notice = f"{name} has been deleted."
+    if changes := await accounts.delete_account(admin, name):
+        notice += f" It was removed from {format_number(len(changes), 'list')} of recipients."
+    return context.redirect(_get_list_path(account), notice)
+
+
+async def _find_account(context: WebContext) -> tuple[AdminContext, Account]:
+    admin, name = context.administration, context.query.get("name", "")
+    if incarnation := context.query.get("incarnation"):
+        admin = admin.for_incarnation(name, incarnation)
+    return admin, await accounts.get_account(admin, name)
+
+
+def _get_list_path(account: Account) -> str:
+    return "/admin/teams" if TEAM_ATTRIBUTE in account.attributes else PATH
+
+
+def _refuse_own_account(context: WebContext, name: str) -> None:
+    if name == context.caller.account_id:
+        raise FormError("", "This would lock you out of your own account. Ask another admin.")
+
+
+def _keep_visible(text: str) -> str:
+    """Drop the characters of a name that nobody can see or type."""
+    return "".join(each for each in text if each.isprintable() and not each.isspace())

@@ -1,0 +1,32 @@
+"""The routes of all pages."""
+
+from mailraft.web.core.routes import WebRoutes
+from mailraft.web.pages import (
+    account_changes,
+    account_lists,
+    admins,
+    aliases,
+    deleted_mail,
+    emptying,
+    formats,
+    forwarding,
+    overview,
+    passwords,
+    queue,
+    status,
+)
+
+ROUTES = WebRoutes(
+    account_changes.ROUTES,
+    account_lists.ROUTES,
+    admins.ROUTES,
+    aliases.ROUTES,
+    deleted_mail.ROUTES,
+    emptying.ROUTES,
+    forwarding.ROUTES,
+    overview.ROUTES,
+    passwords.ROUTES,
+    queue.ROUTES,
+    status.ROUTES,
+)
+ROUTES.filters |= formats.FILTERS
