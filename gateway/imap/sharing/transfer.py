@@ -199,6 +199,11 @@ class CrossAccountTransfer:
                     await spool.write(chunk)
                 spooled = SpooledMessage([spool.get_extent_from(start)])
                 originals.append(_Original(uid, message, spooled, digest.hexdigest()))
+        if skipped := step.keys() - {each.uid for each in originals}:
+            # A message also looks expunged after a revocation. A read by UID then raises an error.
+            remaining = self._source.select(*uids.to_flat(uids.from_numbers(skipped)))
+            if await self._read_messages(remaining):
+                raise NoError("The rights to the mailbox have changed; try again", "UNAVAILABLE")
         return originals
 
     async def _remove_entries(self, copies: Mapping[int, int]) -> None:

@@ -179,3 +179,32 @@ async def test_a_pending_move_needs_a_share_of_its_target(users: SharingUsers) -
             await users.mail.write_documents("bob", pointers)
         assert await run_queue(users) == [outcome]
     assert await users.read_bodies("bob", "INBOX") == [OTHER]
+
+
+@pytest.mark.parametrize("command", ["UID MOVE", "UID COPY"])
+@pytest.mark.parametrize("is_granted_again", [False, True])
+async def test_a_revocation_before_the_download_fails_the_command(
+    users: SharingUsers, monkeypatch: pytest.MonkeyPatch, command: str, is_granted_again: bool
+) -> None:
+    """Messages that a revocation hides are not skipped as if they had been expunged."""
+    download = transfer.CrossAccountTransfer._download
+    read_messages = transfer.CrossAccountTransfer._read_messages
+
+    async def revoke_and_download(*arguments):
+        await users.grant("")
+        return await download(*arguments)
+
+    async def grant_and_read(*arguments):
+        await users.grant("lrswite")
+        return await read_messages(*arguments)
+
+    monkeypatch.setattr(transfer.CrossAccountTransfer, "_download", revoke_and_download)
+    if is_granted_again:
+        monkeypatch.setattr(transfer.CrossAccountTransfer, "_read_messages", grant_and_read)
+    await users.grant("lrswite")
+    await users.bob.ok(f"SELECT {TEAM}")
+    # A COPY reports the changes before its result, and a revocation ends the connection.
+    expected = "* BYE " if command == "UID COPY" and not is_granted_again else "NO "
+    assert (await users.bob(f"{command} 1 INBOX"))[-1].startswith(expected)
+    assert await users.read_bodies("alice", "Team") == [MAIL]
+    assert await users.read_bodies("bob", "INBOX") == []
