@@ -69,10 +69,14 @@ def build_read_options(
 
     The consistency level is that of the call, or else the client's default, or else SESSION with
     the state that the session has seen. A read without an account ("") uses the cluster's default
-    instead of SESSION.
+    instead of SESSION. If the client's default is CLUSTER_DEFAULT, it applies until the session has
+    seen the account, because nodes before 0.6.0 would not show the client its own writes.
     """
     if default and "consistency" not in args:
         args = {**default, **args}
+        is_cluster_default = args.get("consistency", _SESSION) == CLUSTER_DEFAULT
+        if is_cluster_default and account_id and session.at_least(account_id) != "":
+            args["consistency"] = Consistency.SESSION
     level: int = args.get("consistency", _SESSION if account_id else CLUSTER_DEFAULT)
     min_state: str | None = args.get("min_state", "")
     if level == _SESSION and not min_state:

@@ -6,7 +6,7 @@ import os
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
@@ -19,7 +19,7 @@ from mailraft.cluster.setup.directory import CLUSTER_VARIABLE, SetupDirectory, f
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 if TYPE_CHECKING:
-    from mailraft.client import AsyncClient
+    from mailraft.client import AsyncClient, Consistency
 
 LOCAL_DIRECTORY = Path(".mailraft")
 DEADLINE_S = 10.0
@@ -75,6 +75,7 @@ class ClusterConnection:
 
     def client(self) -> AsyncClient:
         from mailraft.client import AsyncClient
+        from mailraft.client.calls import CLUSTER_DEFAULT
 
         return AsyncClient(
             (self.target, *self.fallbacks),
@@ -82,6 +83,8 @@ class ClusterConnection:
             name=self.name,
             insecure=self.certs is None,
             deadline_s=DEADLINE_S,
+            # Each command has a new session, which could miss what the last command wrote.
+            reads={"consistency": cast("Consistency", CLUSTER_DEFAULT)},
         )
 
 

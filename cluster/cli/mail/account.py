@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.client import Consistency
-from mailraft.client.calls import CLUSTER_DEFAULT
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.describe import format_size
 from mailraft.cluster.cli.mail import bulk, login, lookup, references, renaming, sessions, tables
@@ -147,9 +145,7 @@ async def show(session: CommandSession, account: AccountArgument) -> None:
 
     Example: mailraft account show alice -o json
     """
-    # A command has a new session, so only the cluster's default level includes the latest delivery.
-    level = cast("Consistency", CLUSTER_DEFAULT)
-    _print_account(session, await session.client.get_account(account, consistency=level))
+    _print_account(session, await session.client.get_account(account))
 
 
 @app.command()

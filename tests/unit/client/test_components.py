@@ -229,3 +229,13 @@ def test_a_download_is_verified_chunk_by_chunk_and_as_a_whole() -> None:
         download.finish()
     with pytest.raises(IntegrityError, match="no header"):
         Download(request).finish()
+
+
+def test_the_cluster_default_applies_until_the_account_is_seen() -> None:
+    """The first read of an account is current, and later ones include the session's writes."""
+    session, default = Session(), {"consistency": calls.CLUSTER_DEFAULT}
+    assert calls.build_read_options("alice", session, {}, default) == common_pb2.ReadOptions()
+    session.observe("alice", make_state(5))
+    later = calls.build_read_options("alice", session, {}, default)
+    assert (later.consistency, later.min_state) == (common_pb2.CONSISTENCY_SESSION, make_state(5))
+    assert calls.build_read_options("", session, {}, default) == common_pb2.ReadOptions()
