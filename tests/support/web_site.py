@@ -109,7 +109,8 @@ class WebSite:
         self.audit: list[AuditEntry] = []
         self.clock_offset_s = 0.0  # This advances the clock of the web servers.
 
-    async def start(self, **options: Any) -> None:
+    async def start(self, routes: WebRoutes = ROUTES, **options: Any) -> None:
+        self._routes = routes
         roles = {"node-1": Role.NODE, "admin": Role.OPERATOR, "gateway": Role.GATEWAY}
         certificates.ensure(self.certs, [*roles.items(), ("web", Role.WEB)])
         only_node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
@@ -135,7 +136,7 @@ class WebSite:
         self._stack.push_async_callback(client.close)
         return client
 
-    async def add_server(self, routes: WebRoutes = ROUTES, **options: Any) -> WebServer:
+    async def add_server(self, **options: Any) -> WebServer:
         """Start another web server. The options are those of WebOptions."""
         defaults = {
             "key": WEB_KEY,
@@ -144,7 +145,7 @@ class WebSite:
             "requests_per_s": 1e6,
             "clock": lambda: time.time() + self.clock_offset_s,
         }
-        server = WebServer(self.connect("web"), WebOptions(**defaults | options), routes)
+        server = WebServer(self.connect("web"), WebOptions(**defaults | options), self._routes)
         self._stack.push_async_callback(server.stop, 0)
         await server.start()
         return server

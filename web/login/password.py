@@ -80,7 +80,7 @@ async def open_link(context: WebContext) -> web.Response:
         raise WebError(403, "A one-time link cannot be loaded in advance.")
     if await redeem_login_link(context.services.records, context.request.match_info["secret"]):
         context.audit(WEB_ACCOUNT, actor=LINK_CALLER.name)
-        await context.start_session(SessionLogin(WEB_ACCOUNT))
+        await context.start_session(SessionLogin(WEB_ACCOUNT, is_link=True))
     elif context.caller != LINK_CALLER:
         return context.render("login/used_link.html", 410)
     return context.redirect("/")

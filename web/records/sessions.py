@@ -11,7 +11,6 @@ from mailraft.accounts.logins.web_documents import SESSIONS_PREFIX
 from mailraft.client import errors
 from mailraft.web.records.key import hash_secret
 from mailraft.web.records.store import WebRecordStore
-from mailraft.wire.name_search import WEB_ACCOUNT
 
 SESSIONS_PER_ACCOUNT_MAX: Final = 10
 IDLE_TIMEOUT_MS: Final = 3_600_000
@@ -35,11 +34,7 @@ class SessionLogin:
     awaits_second_factor: bool = False
     login_name: str = ""
     external_password: str = field(default="", repr=False)
-
-    @property
-    def is_link(self) -> bool:
-        """Whether a one-time link has opened the session."""
-        return self.account_id == WEB_ACCOUNT
+    is_link: bool = False
 
 
 @dataclass(frozen=True, slots=True)
