@@ -294,6 +294,10 @@ fuzz-native: $(VENV) build/libcore-sanitized.so ## compare the native core with 
 		MAILRAFT_FUZZ_INPUTS=$(INPUTS) MAILRAFT_FUZZ_SEED=$(SEED0) \
 		$(PYTEST) tests/unit/node/native --quiet -s
 
+.PHONY: schemathesis
+schemathesis: $(VENV) ## test the provisioning API against its OpenAPI document (EXAMPLES, SEED0)
+	@MAILRAFT_FUZZ_SEED=$(SEED0) MAILRAFT_API_EXAMPLES=$(or $(EXAMPLES),50) $(PYTEST) tests/system/provisioning -s
+
 .PHONY: mutants
 mutants: $(VENV) ## reintroduce each bug of pysyncobj and check that the simulation finds it
 	@$(BIN)/python -m tests.sim.mutation
