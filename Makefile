@@ -100,7 +100,7 @@ figures: $(VENV) ## measure and write all published figures, resumably (two hour
 BENCHMARKS := bulk cold compare failover growth imap imap-first-syncs imap-growth imap-idle \
 	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
 	many-accounts many-shards micro placement pop3 profile query rehearse scale search sieve \
-	tradeoffs witness written
+	tradeoffs web-accounts witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@

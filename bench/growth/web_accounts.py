@@ -1,0 +1,202 @@
+"""Compares the account list and its search over HTTP with 1,000 and 100,000 accounts, in turns.
+
+Each size has one process with a web server and a node. All accounts are in a single shard, which is
+the worst case for the index of names. Each request returns the same number of accounts at both
+sizes. The benchmark fails if a median at the larger size is more than twice that at the smaller.
+The CPU time of the server's event loop is compared too, because a busy machine hides differences.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import multiprocessing
+import os
+import random
+import re
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from multiprocessing.connection import Connection
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+from urllib.parse import urlencode
+
+from tests.support.web_site import run_web_site
+
+from bench import figures
+from mailraft.accounts import search
+from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
+from mailraft.internal.v1.command_pb2 import Command, CreateAccount
+from mailraft.node.common.interfaces import Proposal
+from mailraft.node.server import NodeServer
+from mailraft.web.api.paging import encode_cursor
+
+FEW, MANY, REPEATS, RATIO_MAX = 1_000, 100_000, 41, 2.0
+PAGE_ACCOUNTS, SMALL_DOMAIN_ACCOUNTS, BATCH_ACCOUNTS = 50, 10, 500
+DEADLINE_S = 120
+SMALL_DOMAIN = "small.example"
+PATHS = {"page": "/admin/accounts", "API": "/api/v1/accounts"}
+_SYLLABLES = [consonant + vowel for consonant in "bdfghklmnprstvwz" for vowel in "aeiou"]
+_NAME = re.compile(r"[a-z]+\.[a-z]+@\w+\.example")
+
+
+class ListRequest(NamedTuple):
+    """One kind of request, and the number of accounts that it must return."""
+
+    label: str
+    accounts: int
+    text: str = ""
+    is_late: bool = False
+    is_limited: bool = False
+
+
+REQUESTS = (
+    ListRequest("the first page", PAGE_ACCOUNTS),
+    ListRequest("a late page", PAGE_ACCOUNTS, is_late=True),
+    ListRequest("a search with many matches", PAGE_ACCOUNTS, "SITE1"),
+    ListRequest("a search with one match", 1, "Berg"),
+    ListRequest("a search without a match", 0, "marinadelo"),
+    ListRequest("two letters without a match", 0, "aa"),
+    ListRequest("the admin of a small domain", SMALL_DOMAIN_ACCOUNTS, is_limited=True),
+)
+
+
+class FilledSite(NamedTuple):
+    """A running site. `headers` holds the credentials by interface and by `is_limited`."""
+
+    address: str
+    headers: dict[tuple[str, bool], dict[str, str]]
+    late_name: str
+    indexing_s: float
+    pid: int
+
+    def read_cpu_ms(self) -> float:
+        """Return the CPU time that the thread of the site's event loop has used."""
+        return int(Path(f"/proc/{self.pid}/schedstat").read_text().split()[0]) / 1e6
+
+
+def _generate_names(count: int) -> list[str]:
+    rng, names = random.Random(1), {"tina.lindberg@site0.example"}
+    while len(names) < count:
+        first, last = ("".join(rng.choices(_SYLLABLES, k=length)) for length in (2, 4))
+        is_small = len(names) <= SMALL_DOMAIN_ACCOUNTS
+        domain = SMALL_DOMAIN if is_small else f"site{rng.randrange(20)}.example"
+        names.add(f"{first}.{last}@{domain}")
+    return sorted(names)
+
+
+async def _create_accounts(node: NodeServer, names: list[str]) -> None:
+    """Propose the accounts directly and without name pointers, which is much faster than RPCs."""
+    [replica] = node.replicas()
+    for start in range(0, len(names), BATCH_ACCOUNTS):
+        actions = (
+            CreateAccount(account_id=name, pointer_round=node.name_pointers.current_round)
+            for name in names[start : start + BATCH_ACCOUNTS]
+        )
+        commands = (Command(time_ms=node.wall_ms(), create_account=each) for each in actions)
+        await replica.propose_all(map(Proposal, commands), deadline_s=node.now_s() + DEADLINE_S)
+
+
+async def _serve(directory: Path, count: int, parent: Connection) -> None:
+    async with run_web_site(directory) as site:
+        headers, names = {}, _generate_names(count)
+        for limited, authority in (
+            (False, GLOBAL_AUTHORITY),
+            (True, AdminAuthority((SMALL_DOMAIN,))),
+        ):
+            admin = await site.log_in_admin(f"zz{limited:d}", authority)
+            headers["page", limited] = {"Cookie": "; ".join(map("=".join, admin.cookies.items()))}
+            headers["API", limited] = (await site.use_token(authority)).headers
+        await _create_accounts(site.node, names)
+        start_s = time.process_time()
+        total = (await search.search_accounts(site.store, "berg")).total
+        indexing_s = time.process_time() - start_s
+        if total < count:
+            raise RuntimeError(f"only {total} of {count} accounts were created")
+        parent.send(
+            FilledSite(
+                site.url.removeprefix("http://"), headers, names[-100], indexing_s, os.getpid()
+            )
+        )
+        await asyncio.to_thread(parent.poll, None)
+
+
+def _run_child(count: int, parent: Connection) -> None:
+    with tempfile.TemporaryDirectory(prefix="mailraft-bench-") as directory:
+        asyncio.run(_serve(Path(directory), count, parent))
+
+
+@contextmanager
+def _run_site(count: int) -> Iterator[FilledSite]:
+    """Run a site in a child process, which stops when its pipe is closed."""
+    ours, theirs = multiprocessing.Pipe()
+    child = multiprocessing.get_context("spawn").Process(target=_run_child, args=(count, theirs))
+    with theirs:
+        child.start()
+    try:
+        yield ours.recv()
+    finally:
+        ours.close()
+        child.join()
+
+
+def _time_request_ms(site: FilledSite, interface: str, request: ListRequest) -> float:
+    query = {"search": request.text, **({"limit": PAGE_ACCOUNTS} if interface == "API" else {})}
+    if request.is_late:
+        query["cursor"] = encode_cursor(site.late_name) if interface == "API" else site.late_name
+    path = f"{PATHS[interface]}?{urlencode(query)}"
+    with closing(HTTPConnection(site.address, timeout=DEADLINE_S)) as http:
+        http.connect()
+        start_s = time.perf_counter()
+        http.request("GET", path, headers=site.headers[interface, request.is_limited])
+        response = http.getresponse()
+        text = response.read().decode()
+        elapsed_s = time.perf_counter() - start_s
+    after = site.late_name if request.is_late else ""
+    found = len({each for each in _NAME.findall(text) if each > after})
+    if (response.status, found) != (200, request.accounts):
+        raise RuntimeError(f"{path} returned the status {response.status} and {found} accounts")
+    return elapsed_s * 1000
+
+
+def _compare(sites: tuple[FilledSite, FilledSite], repeats: int) -> Iterator[list[str]]:
+    for interface in PATHS:
+        for request in REQUESTS:
+            before_ms = [site.read_cpu_ms() for site in sites]
+            pairs = [
+                [_time_request_ms(site, interface, request) for site in sites]
+                for _ in range(repeats)
+            ]
+            few_ms, many_ms = map(median, zip(*pairs, strict=True))
+            few_cpu, many_cpu = (site.read_cpu_ms() - before_ms[n] for n, site in enumerate(sites))
+            ratios = f"{many_ms / few_ms:.2f}", f"{many_cpu / few_cpu:.2f}"
+            label = f"{interface}: {request.label}"
+            yield [label, f"{few_ms:.1f}", f"{many_ms:.1f}", *ratios]
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench web-accounts", description=__doc__)
+    parser.add_argument("--quick", action="store_true", help="create only 2,000 accounts")
+    is_quick = parser.parse_args(arguments).quick
+    many = 2 * FEW if is_quick else MANY
+    with _run_site(FEW) as small, _run_site(many) as large:
+        rows = list(_compare((small, large), 3 if is_quick else REPEATS))
+    sizes = (f"{size:,} accounts, ms" for size in (FEW, many))
+    lines = [
+        *figures.table(["median request", *sizes, "ratio", "ratio of CPU time"], rows),
+        "",
+        (
+            f"The first search of a replica built its index in {small.indexing_s:.2f} s and "
+            f"{large.indexing_s:.1f} s of CPU time."
+        ),
+    ]
+    print("\n".join(lines))
+    if is_quick:
+        return 0
+    provenance = figures.format_provenance("make bench NAME=web-accounts")
+    figures.write("web-accounts", [provenance, "", *lines])
+    return int(any(float(ratio) > RATIO_MAX for row in rows for ratio in row[-2:]))
