@@ -149,7 +149,12 @@ async def _query_all_shards(
     for _ in range(STALE_MAPS_MAX):
         cluster_map = await client.cluster_map()
         calls = (partial(search, each.id) for each in cluster_map.shards)
-        responses = await run_concurrently(calls, CONCURRENT_CALLS_MAX)
+        try:
+            responses = await run_concurrently(calls, CONCURRENT_CALLS_MAX)
+        except errors.UnimplementedError:
+            raise errors.UnimplementedError(
+                "a search of names requires nodes and routers of version 0.6.0 or newer"
+            ) from None
         # In a newer map, a shard may have passed some of its names to a child.
         if all(each.served.map_epoch <= cluster_map.epoch for each in responses):
             return responses

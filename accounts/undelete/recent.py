@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from contextlib import aclosing
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from mailraft.accounts.undelete.plan import PAGE_SIZE, SUBJECT_MAX_CHARS
+from mailraft.accounts.undelete.plan import SUBJECT_MAX_CHARS
 from mailraft.accounts.undelete.tree import RecoverableTree, format_path
 from mailraft.client import AsyncClient
+from mailraft.v1.message_service_pb2 import ExpungedMessage
 
 SEARCHED_MESSAGES_MAX: Final = 5000
 
 
 class RecentDeletion(NamedTuple):
-    """A deleted message or mailbox. A mailbox has no subject."""
+    """A deleted message or mailbox. A mailbox has no subject and no sender."""
 
     id: str
     path: str
     deleted_time_ms: int
     subject: str = ""
     messages: int = 1
+    sender: str = ""
 
 
 class RecentDeletions(NamedTuple):
@@ -28,12 +30,17 @@ class RecentDeletions(NamedTuple):
     mailboxes: list[RecentDeletion]
     messages: list[RecentDeletion]
     has_more: bool
+    next_cursor: str = ""  # This requests the older messages, and is empty if there are none.
 
 
 async def list_recent_deletions(
-    client: AsyncClient, account_id: str, search: str, limit: int
+    client: AsyncClient, account_id: str, search: str, limit: int, cursor: str = ""
 ) -> RecentDeletions:
-    """Return up to `limit` mailboxes and messages each, whose path or subject contains `search`."""
+    """Return a page of the deletions whose path, subject or sender contains `search`.
+
+    Only the first page has mailboxes, at most `limit`. A page has fewer than twice that many
+    messages. It ends after SEARCHED_MESSAGES_MAX were examined, even if none of them matched.
+    """
     tree = RecoverableTree(
         await client.list_mailboxes(account_id), await client.list_deleted_mailboxes(account_id)
     )
@@ -42,27 +49,41 @@ async def list_recent_deletions(
     mailboxes = [
         RecentDeletion(key, paths[key], each.deleted_time_ms, messages=each.mailbox.total_messages)
         for key, each in tree.deleted.items()
-        if search in paths[key].casefold()
+        if not cursor and search in paths[key].casefold()
     ]
     has_more, mailboxes = len(mailboxes) > limit, mailboxes[:limit]
     messages: list[RecentDeletion] = []
     unfinished: set[str] = set()
-    searched = 0
-    async with aclosing(client.list_expunged_messages(account_id, page_size=PAGE_SIZE)) as listing:
-        async for expunged in listing:
-            if len(messages) == limit or searched == SEARCHED_MESSAGES_MAX:
-                return RecentDeletions(mailboxes, messages, has_more=True)
-            searched += 1
-            message = expunged.message
-            keys = [each.mailbox_id for each in message.memberships if each.mailbox_id in paths]
-            unfinished.update(keys)
-            subject = message.derived.envelope.subject[:SUBJECT_MAX_CHARS]
-            path = paths[keys[0]] if keys else ""
-            if search in subject.casefold() or search in path.casefold():
-                messages.append(
-                    RecentDeletion(message.id, path, expunged.expunged_time_ms, subject)
-                )
+    for _ in range(0, SEARCHED_MESSAGES_MAX, limit):
+        page = await client.list_expunged_page(account_id, page_size=limit, page_token=cursor)
+        for expunged in page.messages:
+            unfinished.update(each.mailbox_id for each in expunged.message.memberships)
+            found = _describe_message(expunged, paths)
+            if any(search in each.casefold() for each in (found.path, found.subject, found.sender)):
+                messages.append(found)
+        cursor = page.next_page_token
+        if not cursor or len(messages) >= limit:
+            break
+    if cursor:
+        return RecentDeletions(mailboxes, messages, has_more=True, next_cursor=cursor)
     # The record of a deleted mailbox remains after the mailbox has been restored.
     existing = {paths[key] for key in tree.existing}
     mailboxes = [each for each in mailboxes if each.id in unfinished or each.path not in existing]
     return RecentDeletions(mailboxes, messages, has_more)
+
+
+def _describe_message(expunged: ExpungedMessage, paths: Mapping[str, str]) -> RecentDeletion:
+    message, sender = expunged.message, ""
+    envelope = message.derived.envelope
+    # An address without a host marks the start or the end of a group (RFC 9051 section 7.5.2).
+    if author := next((each for each in envelope.from_addrs if each.host), None):
+        address = f"{author.mailbox}@{author.host}"
+        sender = f"{author.name} <{address}>" if author.name else address
+    known = (paths[each.mailbox_id] for each in message.memberships if each.mailbox_id in paths)
+    return RecentDeletion(
+        message.id,
+        next(known, ""),
+        expunged.expunged_time_ms,
+        envelope.subject[:SUBJECT_MAX_CHARS],
+        sender=sender[:SUBJECT_MAX_CHARS],
+    )

@@ -497,14 +497,29 @@ class MessageCalls(BodyCalls, FlagCalls):
         """Yield the expunged messages that can be undeleted, most recently expunged first."""
         page_token = ""
         while True:
-            request = message_service_pb2.ListExpungedMessagesRequest(
-                account_id=account_id, expunged=selector, page_size=page_size, page_token=page_token
+            page = self.list_expunged_page(
+                account_id, selector, page_size=page_size, page_token=page_token, **args
             )
-            page: message_service_pb2.ListExpungedMessagesResponse = self._read(request, args)
             yield from page.messages
             page_token = page.next_page_token
             if not page_token:
                 return
+
+    def list_expunged_page(
+        self,
+        account_id: str,
+        selector: message_service_pb2.ExpungedSince | None = None,
+        *,
+        page_size: int = 0,
+        page_token: str = "",
+        **args: Unpack[ReadArgs],
+    ) -> message_service_pb2.ListExpungedMessagesResponse:
+        """Return one page of list_expunged_messages. It can be empty without being the last."""
+        request = message_service_pb2.ListExpungedMessagesRequest(
+            account_id=account_id, expunged=selector, page_size=page_size, page_token=page_token
+        )
+        page: message_service_pb2.ListExpungedMessagesResponse = self._read(request, args)
+        return page
 
     def undelete_messages(
         self,

@@ -31,9 +31,9 @@ _CHECKBOX_PREFIX: Final = "message-"
 
 @ROUTES.get(PATH, RouteAccess.USER)
 async def show_deleted_mail(context: WebContext, error: FormError | None = None) -> web.Response:
-    search = get_search(context)
+    search, cursor = get_search(context), context.query.get("cursor", "")
     deleted = await list_recent_deletions(
-        context.client, context.caller.account_id, search, PAGE_ROWS
+        context.client, context.caller.account_id, search, PAGE_ROWS, cursor
     )
     return render_form(
         context,
@@ -41,6 +41,7 @@ async def show_deleted_mail(context: WebContext, error: FormError | None = None)
         error,
         deleted=deleted,
         search=search,
+        cursor=cursor,
         periods=_PERIODS,
         searched_max=SEARCHED_MESSAGES_MAX,
     )
