@@ -22,7 +22,7 @@ from mailraft.cluster.ops.status_report import StatusReportCache
 from mailraft.web.status import OverallHealth, StatusReport
 from web_site import PASSWORD, WebVisitor, hash_password
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 DEADLINE_S = 90
 
@@ -108,7 +108,7 @@ async def test_sessions_survive_the_loss_of_a_web_process_and_a_node(
         user, admin = WebVisitor(http, second_url, host), WebVisitor(http, second_url, host)
         assert (await user.post("/login", name="alice", password=PASSWORD)).status == 303
         await admin.get((await cluster.create_login_link()).removeprefix(cluster.web_url))
-        form = {"csrf_token": await user.fetch_csrf_token(), "targets": "alice@example.com"}
+        form = {"csrf_token": await user.fetch_csrf_token(), "targets": "home@example.com"}
         await _wait_for_report(cluster, lambda each: each.last_backup_ms == 0)
         connection = f"--server {cluster.router_address} --certs {cluster.certs_folder}"
         await asyncio.to_thread(invoke, f"backup create --store {tmp_path}/backup {connection}")
@@ -119,7 +119,7 @@ async def test_sessions_survive_the_loss_of_a_web_process_and_a_node(
         user.url = admin.url = cluster.web_url  # A load balancer turns to the other process.
         saved = await user.send("POST", "/account/forwarding", data=form)
         assert saved.location == "/account/forwarding", saved.text
-        assert "alice@example.com" in (await user.get(saved.location)).text
+        assert "home@example.com" in (await user.get(saved.location)).text
         assert (await admin.get("/admin/status")).status == 200
 
         alarm = f"node-silent/{leader}"
