@@ -141,7 +141,8 @@ class AliasReferences:
             targets = (target for each in holders.values() for target in each.targets)
             named = {MailAddress.parse(each).domain for each in targets}
             used = await search.find_used_domains(client, named)
-        except errors.UnimplementedError:  # A server is older than 0.6.0.
+        except (errors.UnimplementedError, errors.DeadlineExceededError):
+            # A server is older than 0.6.0, or a busy node is still indexing its names.
             return await cls.load(client, domains)
         return cls(client, sorted(holders.values()), [*domains, *used])
 

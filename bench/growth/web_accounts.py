@@ -17,7 +17,7 @@ import re
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -34,10 +34,11 @@ from mailraft.internal.v1.command_pb2 import Command, CreateAccount
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.server import NodeServer
 from mailraft.web.api.paging import encode_cursor
+from mailraft.wire import errors
 
 FEW, MANY, REPEATS, RATIO_MAX = 1_000, 100_000, 41, 2.0
 PAGE_ACCOUNTS, SMALL_DOMAIN_ACCOUNTS, BATCH_ACCOUNTS = 50, 10, 500
-DEADLINE_S = 120
+DEADLINE_S, INDEXING_ATTEMPTS_MAX = 120, 10
 SMALL_DOMAIN = "small.example"
 PATHS = {"page": "/admin/accounts", "API": "/api/v1/accounts"}
 _SYLLABLES = [consonant + vowel for consonant in "bdfghklmnprstvwz" for vowel in "aeiou"]
@@ -113,10 +114,14 @@ async def _serve(directory: Path, count: int, parent: Connection) -> None:
             headers["API", limited] = (await site.use_token(authority)).headers
         await _create_accounts(site.node, names)
         start_s = time.process_time()
-        total = (await search.search_accounts(site.store, "berg")).total
+        total = 0
+        for _ in range(INDEXING_ATTEMPTS_MAX):
+            with suppress(errors.TimedOutError):  # The next search continues the indexing.
+                total = (await search.search_accounts(site.store, "berg")).total
+                break
         indexing_s = time.process_time() - start_s
         if total < count:
-            raise RuntimeError(f"only {total} of {count} accounts were created")
+            raise RuntimeError(f"only {total} of {count} accounts were found")
         parent.send(
             FilledSite(
                 site.url.removeprefix("http://"), headers, names[-100], indexing_s, os.getpid()
