@@ -37,11 +37,11 @@ def dns(
     ] = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """Print the MX, SPF, DMARC, SRV and autoconfig records of a domain, as in a zone file.
+    """Print the MX, SPF, DMARC, SRV and autoconfig records of a domain.
 
-    The server is the one that `mailraft setup` describes, or else mail.DOMAIN with the standard
-    ports. The command contacts neither the cluster nor the DNS. `mailraft doctor` checks the
-    published records.
+    They have the syntax of a zone file. The server is the one that `mailraft setup` describes, or
+    else mail.DOMAIN with the standard ports. The command contacts neither the cluster nor the DNS.
+    `mailraft doctor` checks the published records.
 
     Example: mailraft domain dns example.org
 
