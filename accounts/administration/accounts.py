@@ -21,7 +21,6 @@ from mailraft.accounts.administration.names import parse_new_name, reserve_name
 from mailraft.accounts.administration.shares import build_policy
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.deletion import AccountDeletion
-from mailraft.accounts.logins.web_documents import end_web_sessions
 from mailraft.accounts.management import AccountLimits, CreatedAccount
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares import teams
@@ -142,11 +141,7 @@ async def update_account(
         if wanted != _UNSPECIFIED:
             await management.update_limits(context.client, name, wanted)
         if disabled is not None:
-            if account.disabled:  # Enabling the account must not revive its sessions.
-                await end_web_sessions(context.client, name)
             await management.set_disabled(context.client, name, disabled=disabled)
-            if disabled:
-                await end_web_sessions(context.client, name)
         return await context.find_account(name)
 
 

@@ -26,7 +26,6 @@ def _parse_digits(value: str) -> int | str:
 
 _Count = Annotated[int, Field(ge=0, le=QUOTA_MAX), BeforeValidator(_accept_whole_float)]
 _Name = Annotated[str, Field(min_length=1, max_length=limits.ACCOUNT_ID_MAX_BYTES)]
-_Target = Annotated[str, Field(min_length=1, max_length=limits.ALIAS_TARGET_MAX_BYTES)]
 _Password = Annotated[str, Field(min_length=PASSWORD_MIN_LENGTH, max_length=_PASSWORD_MAX_LENGTH)]
 _Rights = Annotated[str, Field(pattern="^(read|write|full|l?r?s?w?i?p?k?x?t?e?a?)$")]
 AccountKind = Literal["user", "team"]
@@ -115,7 +114,7 @@ class DevicePasswordCreate(RequestModel):
 class ForwardingUpdate(RequestModel):
     """The new forwarding of an account."""
 
-    targets: list[_Target] = Field(
+    targets: list[_Name] = Field(
         max_length=forwarding.TARGETS_MAX, examples=[["alice@example.net"]]
     )
     """The addresses that receive all new mail. An empty list turns forwarding off."""
@@ -133,7 +132,7 @@ class MailboxAgeUpdate(RequestModel):
 class AliasUpdate(RequestModel):
     """The new targets of an alias."""
 
-    targets: list[_Target] = Field(
+    targets: list[_Name] = Field(
         min_length=1, max_length=limits.ALIAS_TARGETS_MAX, examples=[["alice@example.org"]]
     )
     """Accounts, other aliases or external addresses. Local ones may also send as the alias."""

@@ -15,6 +15,7 @@ from web_site import run_web_site
 SEED = os.environ.get("MAILRAFT_FUZZ_SEED", "1")
 EXAMPLES = os.environ.get("MAILRAFT_API_EXAMPLES", "10")
 SCHEMATHESIS = Path(sys.executable).with_name("schemathesis")
+HOOKS = Path(__file__).with_name("fuzzing_hooks.py")
 # A schema cannot state which ETag is current (412), or that an alias must not form a loop (422).
 # The status 400, with which the server refuses what the schema does not allow, is still a failure.
 CONFIGURATION = """
@@ -40,7 +41,8 @@ async def test_the_api_conforms_to_its_document(tmp_path, domains):
             *("--header", f"Authorization: {token}", "--request-timeout", "60"),
             *("--suppress-health-check", "too_slow"),
             cwd=tmp_path,
-            env={"PATH": os.environ["PATH"]},  # This leaves out any proxy.
+            # The other variables are left out, because they can name a proxy.
+            env={"PATH": os.environ["PATH"], "SCHEMATHESIS_HOOKS": str(HOOKS)},
         )
         try:
             assert await process.wait() == 0, f"seed {SEED}"

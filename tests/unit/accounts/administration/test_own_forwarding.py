@@ -11,6 +11,7 @@ from mailraft.accounts.administration.authority import NO_AUTHORITY
 from mailraft.accounts.administration.errors import InvalidValueError
 from mailraft.accounts.administration.forwarding import get_forwarding, set_forwarding
 from mailraft.accounts.aliases import table
+from mailraft.accounts.renaming.account import rename_account
 
 ANN, BOB, EVE, AWAY = "ann@mine.test", "bob@mine.test", "eve@other.test", "ann@example.net"
 
@@ -50,6 +51,17 @@ async def test_mail_is_stored_if_it_cannot_be_forwarded(admin, client):
     await accounts.delete_account(admin, BOB)
     assert await get_forwarding(admin, ANN) == ((), True)
     assert await route(admin, ANN) == [ANN]
+
+
+@pytest.mark.slow
+async def test_a_rename_preserves_forwarding_without_a_copy(admin, client):
+    """That holds for the rename of the account and for that of its target."""
+    await set_forwarding(admin, ANN, [BOB], keep_copy=False)
+    await rename_account(client, ANN, "anna@mine.test", operator=client)
+    await rename_account(client, BOB, "rob@mine.test", operator=client)
+    assert await get_forwarding(admin, "anna@mine.test") == (("rob@mine.test",), False)
+    assert await route(admin, ANN) == ["rob@mine.test"]
+    assert await admin.create_resolver().find_login_account(ANN) == "anna@mine.test"
 
 
 async def test_a_user_does_not_replace_the_alias_of_an_admin(admin, client):
