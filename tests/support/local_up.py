@@ -21,10 +21,12 @@ DEADLINE_S = 60
 
 
 @contextmanager
-def run_up(directory: Path, nodes: int, *, web: bool = False) -> Iterator[dict[str, Any]]:
+def run_up(
+    directory: Path, nodes: int, *, shards: int = 1, web: bool = False
+) -> Iterator[dict[str, Any]]:
     """Run a cluster in DIRECTORY/.mailraft on free ports, and yield the addresses it prints."""
     ports = [f"--{each}port=0" for each in ("", "imap-", "lmtp-", "sieve-", "pop3-")]
-    command = [*COMMAND, "up", f"--nodes={nodes}", "--shards=1", "--json", *ports]
+    command = [*COMMAND, "up", f"--nodes={nodes}", f"--shards={shards}", "--json", *ports]
     command.append("--web-port=0" if web else "--no-web")
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as up:
         try:

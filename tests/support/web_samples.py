@@ -140,11 +140,11 @@ def build_report(node_count, shard_count):
             (names[(number + each) % node_count] for each in range(3)), key=dead.__eq__
         )
         replicas = tuple(
-            status.ReplicaSummary(str(number), each, each == holders[0], each != dead)
+            status.ReplicaSummary(f"s{number + 1}", each, each == holders[0], each != dead)
             for each in holders
         )
         state = health.DEGRADED if dead in holders else health.OK
-        shards.append(status.ShardSummary(str(number), state, 20 << 30, replicas))
+        shards.append(status.ShardSummary(f"s{number + 1}", state, 20 << 30, replicas))
         for each in replicas:
             by_node[each.node].append(each)
     disk = status.DiskSummary(2 << 40, 1 << 40)

@@ -8,10 +8,12 @@ import pytest
 import pytest_asyncio
 
 import web_samples as samples
+from login_hook import HOOK_PASSWORD, run_hook
 from mailraft.accounts import expiry
 from mailraft.accounts.administration.authority import AdminAuthority
 from mailraft.accounts.undelete import recent
 from mailraft.client import errors
+from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.web.endpoints import EndpointTls, MailEndpoint, MailEndpoints, MailProtocol
 from mailraft.web.pages import account_lists, deleted_mail
 from mailraft.web.pages.formats import build_url
@@ -119,6 +121,21 @@ async def test_password_change_keeps_only_this_session(site):
     assert (await other.get("/account/overview")).location.startswith("/login")
 
 
+async def test_password_of_a_directory_is_not_replaced(site):
+    """The page explains who manages the password, and a submitted form stores none."""
+    await site.store.create_account(name := "carol@example.org")
+    async with run_hook() as hook:
+        user = site.visit(
+            await site.add_server(logins=LoginOptions(("store", hook.create_backend())))
+        )
+        await user.post("/login", name=name, password=HOOK_PASSWORD)
+        assert "organization manages" in (await user.get("/account/password")).text
+        form = {"password": PASSWORD, "repeated_password": PASSWORD}
+        reply = await user.post("/account/password", current_password=HOOK_PASSWORD, **form)
+    assert "was not changed" in reply.text
+    assert not await site.store.list_passwords(name)
+
+
 async def test_device_password_is_shown_once(site, admin):
     """Creating one needs the main password, which a revocation never deletes."""
     user = await site.log_in(name := "device@example.org")
@@ -169,7 +186,8 @@ async def test_large_restore_is_refused_as_a_whole(site, monkeypatch):
     user = await site.log_in(name := "large@example.org")
     await samples.add_deleted_mail(site.store, name, "abc")
     monkeypatch.setattr(recent, "SEARCHED_MESSAGES_MAX", 2)
-    assert "Older deletions" in (await user.get("/account/deleted?search=zzz")).text
+    monkeypatch.setattr(deleted_mail, "PAGE_ROWS", 2)
+    assert "Next page" in (await user.get("/account/deleted?search=zzz")).text
     monkeypatch.setattr(deleted_mail, "RESTORED_MESSAGES_MAX", 2)
     assert "more than 2 messages" in (await user.post("/account/deleted/period", hours="1")).text
     monkeypatch.undo()
