@@ -22,7 +22,7 @@ from prometheus_client import CollectorRegistry
 from yarl import URL
 
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.ops.certs import authority as certificates
@@ -132,7 +132,13 @@ class WebSite:
         self.services, self.url = self.server.services, self.server.services.options.url
 
     def connect(self, certificate: str) -> AsyncClient:
-        client = AsyncClient(self.node_address, certs=self.certs, name=certificate, deadline_s=30)
+        client = AsyncClient(
+            self.node_address,
+            certs=self.certs,
+            name=certificate,
+            deadline_s=30,
+            reads={"consistency": Consistency.LEASE},
+        )
         self._stack.push_async_callback(client.close)
         return client
 

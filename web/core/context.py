@@ -18,7 +18,7 @@ from mailraft.v1.account_pb2 import Account
 from mailraft.web.core.caller import ANONYMOUS
 from mailraft.web.core.cookies import BrowserCookies
 from mailraft.web.core.services import WebServices
-from mailraft.web.records.admins import AdminRecord
+from mailraft.web.records.admins import AdminRecord, AdminRecords
 from mailraft.web.records.sessions import SessionLogin, WebSession
 
 _LOCAL_PATH: Final = re.compile(r"/(?!/).{0,4000}")
@@ -66,6 +66,11 @@ class WebContext:
             user=user if caller.account_id else None,
             manages_admins=caller.authority.is_global and not caller.token_id,
         )
+
+    @property
+    def admins(self) -> AdminRecords:
+        """The admins, whose changes the nodes audit under the caller's name."""
+        return AdminRecords(replace(self.services.records, client=self.client))
 
     def render(self, template: str, /, status: int = 200, **values: object) -> web.Response:
         """Return a page. Its template also gets `viewer`, `path`, `notice` and `csrf_token`."""

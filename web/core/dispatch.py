@@ -19,7 +19,7 @@ from multidict import MultiDict
 from mailraft.gateway.auth.throttle import TRACKED_KEYS_MAX, get_network
 from mailraft.gateway.common.connection_limit import ConnectionLimit
 from mailraft.web.core.authentication import authenticate_session, authenticate_token
-from mailraft.web.core.connections import CONNECTIONS_PER_NETWORK_MAX, LimitedHttpConnection
+from mailraft.web.core.connections import CONNECTIONS_PER_NETWORK_MAX, TimedHttpConnection
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import WebError, convert_error
 from mailraft.web.core.peers import find_client_address
@@ -77,12 +77,12 @@ class WebDispatcher:
 
     async def _serve(self, route: WebRoute | None, request: web.Request) -> web.StreamResponse:
         options, metrics = self._services.options, self._services.metrics
-        connection = request.transport and request.transport.get_protocol()
-        if not isinstance(connection, LimitedHttpConnection):  # The client has disconnected.
-            return web.Response(status=400)
+        connection = request.protocol
+        assert isinstance(connection, TimedHttpConnection)
         forwarded_for = request.headers.getall("X-Forwarded-For", ())
         peer = find_client_address(request.remote or "", forwarded_for, options.trusted_proxies)
         context = WebContext(request, self._services, peer)
+        has_cookie = bool(context.cookies.session)
         status = 503  # This is recorded if a shutdown cancels the request.
         connection.stop_idle_timer()
         try:
@@ -99,7 +99,7 @@ class WebDispatcher:
         if options.uses_https:
             response.headers["Strict-Transport-Security"] = "max-age=31536000"
         # Another site's request lacks the cookie, and a new one would replace the user's session.
-        if route and route.access.uses_cookies and (route.method == "GET" or request.cookies):
+        if route and route.access.uses_cookies and (route.method == "GET" or has_cookie):
             context.cookies.apply(response)
         return response
 

@@ -19,6 +19,7 @@ def find_client_address(peer: str, forwarded_for: Sequence[str], proxies: _Netwo
 
     Each proxy appends the address of its own peer. The client may have invented the earlier ones.
     """
+    peer = str(_parse(peer) or "")  # A dual-stack socket maps IPv4 addresses to IPv6.
     for hop in reversed(",".join(forwarded_for).split(",")):
         if not is_trusted_proxy(peer, proxies) or (address := _parse(hop)) is None:
             break

@@ -33,7 +33,7 @@ PATH: Final = "/admin/admins"
 
 @ROUTES.get(PATH, RouteAccess.ADMIN)
 async def list_admins(context: WebContext) -> web.Response:
-    return context.render("admin/admins.html", admins=await context.services.admins.list())
+    return context.render("admin/admins.html", admins=await context.admins.list())
 
 
 @ROUTES.get(f"{PATH}/new", RouteAccess.ADMIN)
@@ -48,9 +48,9 @@ async def add_admin(context: WebContext) -> web.Response:
     authority = _read_authority(context)
     with attribute_to("account"):
         name = (await context.administration.find_changeable_account(name)).account_id
-        if await context.services.admins.find(name):
+        if await context.admins.find(name):
             raise FormError("account", f"{name} is already an admin.")
-        await context.services.admins.set(name, authority)
+        await context.admins.set(name, authority)
     return context.redirect(
         PATH, f"{name} is now an admin, and sets up a second factor at the next login."
     )
@@ -74,27 +74,27 @@ async def show_admin(context: WebContext, error: FormError | None = None) -> web
 @redisplay(show_admin)
 async def change_admin(context: WebContext) -> web.Response:
     name = await _begin_change(context)
-    await context.services.admins.set(name, _read_authority(context))
+    await context.admins.set(name, _read_authority(context))
     return context.redirect(PATH, f"The rights of {name} have been saved.")
 
 
 @ROUTES.post(f"{PATH}/reset", RouteAccess.ADMIN)
 @redisplay(show_admin)
 async def reset_second_factor(context: WebContext) -> web.Response:
-    await context.services.admins.reset_second_factor(name := await _begin_change(context))
+    await context.admins.reset_second_factor(name := await _begin_change(context))
     return context.redirect(PATH, f"{name} sets up a new second factor at the next login.")
 
 
 @ROUTES.post(f"{PATH}/remove", RouteAccess.ADMIN)
 @redisplay(show_admin)
 async def remove_admin(context: WebContext) -> web.Response:
-    await context.services.admins.remove(name := await _begin_change(context))
+    await context.admins.remove(name := await _begin_change(context))
     return context.redirect(PATH, f"{name} is no longer an admin.")
 
 
 async def _find_admin(context: WebContext) -> AdminRecord:
     account = await accounts.get_account(context.administration, context.query.get("name", ""))
-    if admin := await context.services.admins.read(account.account_id, account.incarnation):
+    if admin := await context.admins.read(account.account_id, account.incarnation):
         return admin
     raise WebError(404, f"{account.account_id} is not an admin.")
 

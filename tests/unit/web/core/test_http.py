@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import ssl
 from contextlib import asynccontextmanager, suppress
 from ipaddress import ip_network
 
+import aiohttp
 import pytest
+import uvloop
+from aiohttp import web
 from prometheus_client import CollectorRegistry
 from yarl import URL
 
 from host_certificates import create_unverified_context, write_certificate
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.maillog.lines import FIELDS_ATTRIBUTE
+from mailraft.web.core.connections import HttpListener
 from mailraft.web.core.dispatch import BODY_MAX_BYTES
+from mailraft.web.core.metrics import WebMetrics
+from mailraft.web.core.options import WebOptions
 from web_site import PASSWORD
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
@@ -194,3 +202,25 @@ async def test_handshakes_count_as_connections(site, tmp_path):
             await asyncio.sleep(0.01)
     request = b"GET /login HTTP/1.1\r\n" + END
     assert b" 200 " in await exchange(server, request, ssl=create_unverified_context())
+
+
+async def test_uvloop_answers_an_early_client_hello(tmp_path):
+    """A handshake that has begun before its connection is accepted works on the process's loop."""
+    tls, hello = ServerTls(*write_certificate(tmp_path, "a.example")), ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        create_unverified_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+
+    async def respond(_):
+        return web.Response()
+
+    async def run():
+        options = WebOptions(b"", "127.0.0.1:0", tls=tls)
+        listener = HttpListener(web.Server(respond), options, WebMetrics())
+        with socket.create_connection(listener.address.split(":"), timeout=20) as client:
+            client.sendall(hello.read())
+            assert await asyncio.to_thread(client.recv, 1) == b"\x16"  # This is a handshake record.
+            async with aiohttp.request("GET", f"https://{listener.address}", ssl=False) as response:
+                assert response.status == 200
+            await listener.close(0)
+
+    await asyncio.to_thread(uvloop.run, run())
