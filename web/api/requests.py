@@ -44,14 +44,14 @@ class PageQuery(RequestModel):
         PAGE_SIZE_DEFAULT
     )
     """The largest number of items to return."""
-    cursor: str = Field("", max_length=1024, pattern="^[A-Za-z0-9_-]*$")
+    cursor: str = Field(default="", max_length=1024, pattern="^[A-Za-z0-9_-]*$")
     """The `next_cursor` of the previous page."""
 
 
 class NameQuery(PageQuery):
     """A search for accounts or aliases."""
 
-    search: str = Field("", max_length=255)
+    search: str = Field(default="", max_length=255)
     """Return only names that contain this text, in any letter case."""
     domain: _Name | None = None
     """Return only names in this domain."""
@@ -67,7 +67,7 @@ class AccountQuery(NameQuery):
 class QuotaUpdate(RequestModel):
     """Limits to set. A missing or null one is unchanged, or the default for a new account."""
 
-    max_bytes: _Count | None = Field(None, examples=[5_000_000_000])
+    max_bytes: _Count | None = Field(default=None, examples=[5_000_000_000])
     """The total size of all messages. 0 is unlimited."""
     max_messages: _Count | None = None
     """The number of messages. 0 is unlimited."""
@@ -80,7 +80,7 @@ class AccountCreate(RequestModel):
     """The address, which is also the login name. It is stored in lower case."""
     kind: AccountKind = "user"
     """A team mailbox has members instead of a password."""
-    password: _Password | None = Field(None, examples=["correct horse battery"])
+    password: _Password | None = Field(default=None, examples=["correct horse battery"])
     """The main password of a user."""
     quota: QuotaUpdate = Field(default_factory=QuotaUpdate)
     """The default is that of the cluster, up to the largest quota that the token may set."""
@@ -91,7 +91,7 @@ class AccountCreate(RequestModel):
 class AccountUpdate(RequestModel):
     """Changes to an account. A missing or null member is unchanged."""
 
-    disabled: bool | None = Field(None, examples=[True])
+    disabled: bool | None = Field(default=None, examples=[True])
     """Whether logins are refused. A disabled account still receives mail."""
     quota: QuotaUpdate = Field(default_factory=QuotaUpdate)
     """A quota below the usage rejects new mail, but removes none."""
@@ -150,7 +150,7 @@ class ShareCreate(RequestModel):
 
     grantee: _Name = Field(examples=["bob@example.org"])
     """A user, `group:NAME`, or `anyone` for all users of the owner's domain."""
-    mailbox: str | None = Field(None, min_length=1, max_length=4096, examples=["INBOX"])
+    mailbox: str | None = Field(default=None, min_length=1, max_length=4096, examples=["INBOX"])
     """The path of one mailbox. The default is the whole account, including future mailboxes."""
     rights: _Rights = "read"
     """`read`, `write`, `full`, or letters of RFC 4314. It may be empty with `send_as`."""
@@ -161,7 +161,7 @@ class ShareCreate(RequestModel):
 class ShareUpdate(RequestModel):
     """Changes to a share. A missing or null member is unchanged."""
 
-    rights: _Rights | None = Field(None, examples=["write"])
+    rights: _Rights | None = Field(default=None, examples=["write"])
     """`read`, `write`, `full`, or letters of RFC 4314."""
     send_as: bool | None = None
     """Whether the grantee may send from the owner's addresses."""

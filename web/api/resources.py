@@ -195,7 +195,7 @@ class ProblemResource(ResourceModel):
     """The status code."""
     detail: str
     """The cause, for people. Its wording can change."""
-    code: str | None = Field(None, examples=["ALREADY_EXISTS"])
+    code: str | None = Field(default=None, examples=["ALREADY_EXISTS"])
     """The cause, for programs, where the status code is not specific enough."""
     errors: list[FieldProblemResource] = Field(default_factory=list)
     """The values that were refused."""
