@@ -3,7 +3,7 @@
 The result is deterministic, and a test compares it with bench/results. Each host has four nodes
 with weights 1, 1, 2 and 4, and the hosts are in ten zones. A joining or leaving zone has a tenth of
 the nodes. A joining node has weight 2, a leaving or replaced node weight 1, and a reweighted node
-weight 4. See docs/decisions/0008-placement.md.
+weight 4. See docs/design/cluster.md.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""The key file, and the authenticated encryption of files with its keys (docs/decisions/0042).
+"""The key file, and the authenticated encryption of files with its keys (docs/design/buckets.md).
 
 Files use the STREAM construction with AES-256-GCM. HKDF-SHA256 derives a key for each file from a
 random salt and the file's name. Each segment is encrypted separately, with its number and a flag

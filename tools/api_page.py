@@ -1,4 +1,6 @@
-"""Renders docs/api-reference.md from the comments and options in the public .proto files."""
+"""Renders docs/reference/api-reference.md from the comments and options in the public .proto
+files.
+"""
 
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -16,7 +18,7 @@ PAGE = """# API reference
 
 {generated}
 
-This page describes the package `mailraft.v1`. [api.md](api.md) explains it by task, and
+This page describes the package `mailraft.v1`. [api.md](../api.md) explains it by task, and
 [roles.md](roles.md) lists who may call each method. Timeouts and retries are those of the
 `service_config.json` that `mailraft protos` writes. The fields that most messages share, such as
 `request_id` and `state`, are explained under [common.proto](#commonproto).

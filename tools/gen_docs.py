@@ -92,7 +92,7 @@ HelpRecord = tuple[str, str]  # This is the name of an argument or option, and i
 
 
 def render_cli_page() -> str:
-    """Return the content of docs/cli.md."""
+    """Return the content of docs/reference/cli.md."""
     all_commands = list(list_commands())
     records = Counter(record for _, *each in all_commands for record in _records(*each))
     common = [record for record, count in records.most_common() if count >= COMMON_MIN]
@@ -105,7 +105,7 @@ def render_cli_page() -> str:
 
 
 def render_configuration_page() -> str:
-    """Return the content of docs/configuration.md."""
+    """Return the content of docs/reference/configuration.md."""
     shared, servers = set(ProcessSettings.model_fields), set(ServerSettings.model_fields)
     chapters = (
         ("Every process", NodeSettings, shared),
@@ -124,7 +124,7 @@ def render_configuration_page() -> str:
 
 
 def render_metrics_page() -> str:
-    """Return the content of docs/metrics.md."""
+    """Return the content of docs/reference/metrics.md."""
     headers = ("metric", "type", "meaning")
     parts = [metrics_page.PAGE.format(generated=GENERATED)]
     for title, registry in zip(metrics_page.CHAPTERS, metrics_page.build_registries(), strict=True):
@@ -137,22 +137,22 @@ def render_metrics_page() -> str:
 
 
 def render_roles_page() -> str:
-    """Return the content of docs/roles.md."""
+    """Return the content of docs/reference/roles.md."""
     text = roles_page.PAGE.format(generated=GENERATED).strip()
     return f"{text}\n\n{_table(roles_page.HEADERS, roles_page.rows())}\n"
 
 
 def render_api_page() -> str:
-    """Return the content of docs/api-reference.md."""
+    """Return the content of docs/reference/api-reference.md."""
     return api_page.render(GENERATED, _table)
 
 
 PAGES: dict[str, Callable[[], str]] = {
-    "api-reference.md": render_api_page,
-    "cli.md": render_cli_page,
-    "configuration.md": render_configuration_page,
-    "metrics.md": render_metrics_page,
-    "roles.md": render_roles_page,
+    "reference/api-reference.md": render_api_page,
+    "reference/cli.md": render_cli_page,
+    "reference/configuration.md": render_configuration_page,
+    "reference/metrics.md": render_metrics_page,
+    "reference/roles.md": render_roles_page,
     "../deploy/observability/dashboard.json": dashboard.render_dashboard,
 }
 

@@ -1,4 +1,6 @@
-"""Builds the tables of docs/metrics.md from the metrics that each kind of process registers."""
+"""Builds the tables of docs/reference/metrics.md from the metrics that each kind of process
+registers.
+"""
 
 from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
@@ -34,7 +36,7 @@ PAGE = """\
 A process with the setting `metrics_address` serves these Prometheus metrics at `/metrics`, in
 addition to the standard Python metrics (`process_*`, `python_*`). Times are in seconds and sizes in
 bytes. Every label has a bounded set of values, and no label contains an account, mailbox or
-address. See [observability.md](observability.md) for the dashboard and the alerts.
+address. See [observability.md](../observability.md) for the dashboard and the alerts.
 """
 CHAPTERS = (
     "Every process",

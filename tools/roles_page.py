@@ -1,4 +1,6 @@
-"""Builds the table of docs/roles.md from the access table in mailraft.wire.server.access."""
+"""Builds the table of docs/reference/roles.md from the access table in
+mailraft.wire.server.access.
+"""
 
 from collections.abc import Iterator
 from itertools import groupby
@@ -10,7 +12,7 @@ PAGE = """# Roles
 {generated}
 
 This table lists the RPCs that each role may call. The role of a certificate is the organizational
-unit (OU) of its subject ([security.md](security.md)). An RPC that is not listed is denied to all
+unit (OU) of its subject ([security.md](../security.md)). An RPC that is not listed is denied to all
 roles. A router forwards each call with the role of its caller. Nodes serve all services, and
 routers serve those of `mailraft.v1` and `grpc`.
 """

@@ -3,7 +3,7 @@
 Each level stands for additions that a release makes to log commands, stored records and the cluster
 map. A level is enabled after all nodes run a release that supports it. Until then, no node proposes
 a command that needs the level, so a downgrade to the previous release remains possible. See
-docs/upgrade.md and docs/decisions/0018.
+docs/upgrade.md and docs/design/cluster.md.
 """
 
 from __future__ import annotations

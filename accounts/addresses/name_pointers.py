@@ -1,4 +1,6 @@
-"""Reads the name pointers, which lead from a folded name to its spellings (docs/decisions/0049)."""
+"""Reads the name pointers, which lead from a folded name to its spellings
+(docs/design/gateway.md).
+"""
 
 from __future__ import annotations
 

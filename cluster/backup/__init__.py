@@ -1,1 +1,1 @@
-"""Cluster backups, log archiving and restores. See docs/decisions/0012."""
+"""Cluster backups, log archiving and restores. See docs/design/recovery.md."""

@@ -3,7 +3,7 @@
 Their logs use the same indexes for different mail, so each would corrupt the other's archive and
 incremental backups. A writer therefore gives the nodes a new random token, and then stores it in
 the owner file. A cluster whose nodes do not know the stored token is refused, and leaves a conflict
-file that stops all prunes (docs/decisions/0042).
+file that stops all prunes (docs/design/buckets.md).
 """
 
 from __future__ import annotations

@@ -25,7 +25,8 @@ class Output(enum.StrEnum):
     JSON = "json"
 
 
-# The help section of the options that many commands share. docs/cli.md describes them once.
+# The help section of the options that many commands share. docs/reference/cli.md describes them
+# once.
 COMMON_PANEL = "Common options"
 OutputOption = Annotated[
     Output,

@@ -1,4 +1,4 @@
-"""Computes the next steps of splits from the state that the shards report (decision 0050).
+"""Computes the next steps of splits from the state that the shards report (docs/design/cluster.md).
 
 A job is needed only to begin and to commit a split. All other steps follow from the parent's
 replicated state, so they are also taken if a forced recovery has lost the job or the commit.

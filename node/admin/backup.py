@@ -2,7 +2,7 @@
 
 A shard is read in the same way as a snapshot: from iterators that are created within one event loop
 iteration, one pack at a time, and throttled. The log is read only up to the applied index, so every
-entry that is sent is committed. See docs/decisions/0012.
+entry that is sent is committed. See docs/design/recovery.md.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Cold storage, which keeps old message bodies in a bucket (docs/decisions/0043)."""
+"""Cold storage, which keeps old message bodies in a bucket (docs/design/buckets.md)."""

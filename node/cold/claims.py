@@ -4,8 +4,8 @@ A claim is a random ID that a leader first commits to the log, and then writes t
 marker. Every later leader of the cluster therefore knows it, and a copy that was made earlier does
 not. A leader that sees an unknown marker deletes nothing, and responds with a new claim, which
 stops the other cluster too. Each new leader makes a claim, and waits for such a response before it
-deletes anything (docs/decisions/0043). A claim covers the slots of its shard, so the two sides of a
-split ignore each other's claims, but not those of a copy.
+deletes anything (docs/design/buckets.md). A claim covers the slots of its shard, so the two sides
+of a split ignore each other's claims, but not those of a copy.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 An object is deleted only if the applied state records the death of its pack. Death is committed and
 final, so the deletion is safe however stale the state is, even on a deposed leader. An object that
-the state does not know is never deleted here (docs/decisions/0043).
+the state does not know is never deleted here (docs/design/buckets.md).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Raft without I/O: RaftHost.step(now, inbox, durable) -> Ready.
 
-See docs/consensus.md.
+See docs/design/consensus.md.
 
 - host.py: all groups of a node; takes events and returns a Ready.
 - messages.py: the inputs and outputs of a host.

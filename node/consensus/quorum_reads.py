@@ -18,9 +18,9 @@ acknowledged at QUORUM before the read began:
 4. The applied entries are a prefix of the committed entries. If the applied index reaches the
    highest last index, the entry has been applied.
 
-A rejoining replica (see docs/consensus.md) may have forgotten what it acknowledged, so it does not
-count towards a majority. A witness counts, because its log ends where a full replica's would, but
-it reports the applied index 0 and so never serves the read.
+A rejoining replica (see docs/design/consensus.md) may have forgotten what it acknowledged, so it
+does not count towards a majority. A witness counts, because its log ends where a full replica's
+would, but it reports the applied index 0 and so never serves the read.
 
 Nothing is guaranteed for a read that does not meet these conditions. An
 election can leave entries with an unknown outcome at the end of a log, and a read does not wait for

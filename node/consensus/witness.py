@@ -1,8 +1,8 @@
 """A witness, which is a replica that votes and stores the log but has no state machine.
 
 For Raft, a witness is an ordinary member: it stores whole entries, so elections and commits need no
-new proof. It differs in what it may forget and in what it does as a leader. Decision 0041 argues
-each rule.
+new proof. It differs in what it may forget and in what it does as a leader.
+docs/design/consensus.md argues each rule.
 
 - It discards entries only up to the *replicated index*, which is committed and durable on every
   full voter (`Raft.compute_replicated_index`).

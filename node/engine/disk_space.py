@@ -2,8 +2,8 @@
 
 The disk counts as full when its free space is below the reserve. A leader with a full disk rejects
 commands that add data, but accepts those that delete or modify data. These commands need some space
-too, as does RocksDB in order to free any (see docs/decisions/0016). Free space is checked once per
-second, and never by apply(), which must behave identically on every replica.
+too, as does RocksDB in order to free any (see docs/design/recovery.md). Free space is checked once
+per second, and never by apply(), which must behave identically on every replica.
 """
 
 from __future__ import annotations

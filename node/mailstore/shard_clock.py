@@ -106,9 +106,9 @@ def reset_request_count(
 ) -> command_pb2.Reply:
     """Stop counting the stored request ids towards the limit, without removing any of them.
 
-    The limit is part of the log format (docs/decisions/0003). Resetting the count lifts it without
-    changing how any other command is applied. The ids still expire, because that depends only on
-    their time.
+    The limit is part of the log format (docs/design/cluster.md). Resetting the count lifts it
+    without changing how any other command is applied. The ids still expire, because that depends
+    only on their time.
     """
     txn = context.txn
     clock = txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord)

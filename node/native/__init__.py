@@ -1,1 +1,3 @@
-"""The native core: an optional C++ fast path for a node's most common work (decision 0026)."""
+"""The native core: an optional C++ fast path for a node's most common work
+(docs/design/storage.md).
+"""

@@ -13,7 +13,7 @@ too, and late frames are dropped by their session number.
 
 A link always starts with a session over gRPC. If the peer announces a peer port, the link opens a
 framed session in the background and then switches to it. A session is replaced only after its
-successor was accepted, so an unreachable port delays nothing (docs/decisions/0032).
+successor was accepted, so an unreachable port delays nothing (docs/design/consensus.md).
 """
 
 from __future__ import annotations

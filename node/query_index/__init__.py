@@ -1,7 +1,7 @@
 """The query index: sorted lists of messages and threads, and the thread counts of mailboxes.
 
 Each replica derives it from the records and the change log of an account, so writes do no work for
-it (docs/decisions/0046-query-index.md).
+it (docs/design/storage.md).
 """
 
 import os

@@ -1,7 +1,7 @@
 """The search index: the folded text and the IMAP summaries of each replica's messages.
 
 The index is derived data. It is not in the Raft log, and a read parses every message that the index
-lacks, so deleting it changes only the speed of reads. docs/decisions/0030 explains the design.
+lacks, so deleting it changes only the speed of reads. docs/design/storage.md explains the design.
 
 - `chunks` encodes the text of consecutive messages, and `ngrams` the bitmaps that exclude chunks.
 - `database` stores both in one SQLite file per replica, which `shard_file` opens and deletes.

@@ -1,4 +1,4 @@
-"""Serves the reads that name neither a consistency level nor a state (docs/decisions/0047).
+"""Serves the reads that name neither a consistency level nor a state (docs/design/requests.md).
 
 The node cannot tell which writes belong to such a caller's session, so the read must see all
 acknowledged writes, like a LEASE read. While the shard has no majority, it falls back to the local

@@ -1,7 +1,7 @@
 """The handlers of SessionService, which relay an operator's queries to the gateways.
 
 The state of a relay is only in memory. Gateways register with several relays, so the loss of one
-loses nothing (docs/decisions/0039).
+loses nothing (docs/design/access.md).
 """
 
 from __future__ import annotations

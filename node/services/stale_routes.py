@@ -1,4 +1,4 @@
-"""Fails a call with STALE_ROUTE if a split has taken its account away (docs/decisions/0050).
+"""Fails a call with STALE_ROUTE if a split has taken its account away (docs/design/cluster.md).
 
 A replica can apply a split, and prune the account, at any await of a handler. A shard never gains
 slots, so a replica that owns an account at the end of a read has owned it throughout.

@@ -1,4 +1,4 @@
-"""The rules for reads that name neither a consistency level nor a state (docs/decisions/0047).
+"""The rules for reads that name neither a consistency level nor a state (docs/design/requests.md).
 
 A replica that is cut off cannot tell whether the others still accept writes. Such a read is
 therefore sent with `defer_fallback`, and falls back only if no replica could serve current data.

@@ -1,6 +1,6 @@
 """The retry budget and adaptive timeouts that all calls of one client or router share.
 
-See docs/decisions/0011-retries-and-hedges.md.
+See docs/design/requests.md.
 """
 
 from __future__ import annotations

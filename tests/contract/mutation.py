@@ -24,7 +24,7 @@ TEST_DIRECTORY = Path(__file__).parent
 class Mutant:
     """A change to the source that breaks an invariant, and the test that must detect it."""
 
-    invariant: int  # The invariant's number in docs/invariants.md.
+    invariant: int  # The invariant's number in docs/design/invariants.md.
     promise: str  # The guarantee that the mutant breaks.
     module: str  # The module name, relative to node/mailstore.
     old: str

@@ -65,10 +65,10 @@ def _arguments(function):
 
 def _tables():
     """Yield the settings and metrics from the docs, which `make lint` checks against the code."""
-    settings = (DOCS / "configuration.md").read_text("utf-8")
+    settings = (DOCS / "reference/configuration.md").read_text("utf-8")
     for name in re.findall(r"^\| `(\w+)`", settings, re.MULTILINE):
         yield f"setting {name}", []
-    metrics = (DOCS / "metrics.md").read_text("utf-8")
+    metrics = (DOCS / "reference/metrics.md").read_text("utf-8")
     for name, labels, kind in re.findall(r"^\| `(\w+)(.*?)` \| (\w+)", metrics, re.MULTILINE):
         yield f"{kind} {name}", re.findall(r"\w+", labels)
 

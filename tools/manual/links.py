@@ -30,10 +30,7 @@ def check_links(repository: Repository, page: Page) -> Iterator[tuple[int, str]]
 def check_references(repository: Repository, text: str) -> Iterator[tuple[int, str]]:
     """Yield each reference in a source file to a page or a section that does not exist."""
     for match in _REFERENCE.finditer(text) if "docs/" in text else ():
-        # A decision is cited by its number alone.
-        numbered = (path for path in repository.pages if path.startswith(f"{match[1]}-"))
-        path = next(numbered, match[1]) if match[1][-1].isdigit() else match[1]
-        if problem := _check_target(repository, path, match[2]):
+        if problem := _check_target(repository, match[1], match[2]):
             yield text.count("\n", 0, match.start()) + 1, problem
 
 

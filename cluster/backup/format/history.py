@@ -1,6 +1,6 @@
 """Determines which history of a shard a log position belongs to.
 
-After a permanent loss of quorum, one replica is forced to continue alone (docs/decisions/0020).
+After a permanent loss of quorum, one replica is forced to continue alone (docs/design/recovery.md).
 Entries that only the other replicas had are lost, and the log positions and IDs that they used may
 be reused for other mail. Positions and IDs are therefore comparable only within one history, which
 is numbered by the count of forced recoveries.

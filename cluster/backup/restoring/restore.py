@@ -116,10 +116,11 @@ async def restore_account(
 
     An in-place restore expunges later messages unless `keep_new` is set. The contents of a
     different account, or of a different incarnation of this one, are kept. In another cluster, the
-    account starts a new incarnation (docs/decisions/0012). With `before_recovery`, only the data
-    lost in the shard's last forced recovery is restored. With `requeue`, the outgoing mail that was
-    queued at that time is sent, although it may have been sent since. With `mailbox`, a path, only
-    the missing messages of that mailbox and its descendants are added. Quotas are ignored.
+    account starts a new incarnation (docs/design/recovery.md). With `before_recovery`, only the
+    data lost in the shard's last forced recovery is restored. With `requeue`, the outgoing mail
+    that was queued at that time is sent, although it may have been sent since. With `mailbox`, a
+    path, only the missing messages of that mailbox and its descendants are added. Quotas are
+    ignored.
 
     Raises AccountAbsentAtTimeError, MailboxAbsentAtTimeError, NotArchivedError, DamagedBackupError
     or MailraftError.

@@ -1,4 +1,4 @@
-"""A backup store in an S3 bucket. docs/decisions/0042 explains why it is safe.
+"""A backup store in an S3 bucket. docs/design/buckets.md explains why it is safe.
 
 A backup first writes a placeholder under the name of its manifest. Until the manifest replaces it,
 the placeholder protects the backup's chunks from a prune, whether or not the lease has expired.

@@ -1,4 +1,4 @@
-"""The command that enables a feature level (docs/decisions/0018-feature-levels.md)."""
+"""The command that enables a feature level (docs/design/cluster.md)."""
 
 from __future__ import annotations
 

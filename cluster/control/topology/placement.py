@@ -2,7 +2,7 @@
 
 A shard's replicas go to the first nodes after the shard's point on the ring that satisfy the
 separation rules (zones.py) and have spare capacity ("Consistent Hashing with Bounded Loads",
-Mirrokni et al. 2017). Existing replicas then stay where they are; see docs/decisions/0008. The
+Mirrokni et al. 2017). Existing replicas then stay where they are; see docs/design/cluster.md. The
 functions are pure and deterministic. Measurements are in bench/results.
 """
 

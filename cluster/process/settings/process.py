@@ -39,7 +39,7 @@ class ProcessSettings(BaseSettings):
         env_nested_delimiter="__",
         extra="forbid",
         frozen=True,
-        # The docstring of each field becomes its description in docs/configuration.md.
+        # The docstring of each field becomes its description in docs/reference/configuration.md.
         use_attribute_docstrings=True,
     )
 

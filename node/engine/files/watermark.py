@@ -1,7 +1,7 @@
 """Stores the last durable sequence number in a small file next to the RocksDB directory.
 
 RocksDB's recovery stops at a corrupt record in its write-ahead log and silently drops the rest,
-including synced data (see docs/decisions). A store that opens with a sequence number below this
+including synced data (see docs/design). A store that opens with a sequence number below this
 watermark has therefore lost writes.
 
 The file has two slots that are written alternately, so a torn write leaves one slot intact. Each

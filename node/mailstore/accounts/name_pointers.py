@@ -1,4 +1,4 @@
-"""The rows that lead from a folded name to its stored spellings (docs/decisions/0049).
+"""The rows that lead from a folded name to its stored spellings (docs/design/gateway.md).
 
 A pointer is stored before its name is created, and is never deleted. It may therefore lead nowhere,
 but a name that lacks its pointer does not exist.

@@ -1,9 +1,9 @@
 """Finishes the removal of deleted mailboxes and accounts when a call depends on it.
 
-A large mailbox is emptied in steps after its deletion (decision 0006). Until that is finished, the
-state machine still counts its messages against the quota and cannot undelete them. The remaining
-steps are therefore run before an undelete, and before retrying a command that may have been
-rejected because of those messages.
+A large mailbox is emptied in steps after its deletion (docs/design/storage.md). Until that is
+finished, the state machine still counts its messages against the quota and cannot undelete them.
+The remaining steps are therefore run before an undelete, and before retrying a command that may
+have been rejected because of those messages.
 """
 
 from __future__ import annotations

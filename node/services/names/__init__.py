@@ -1,1 +1,1 @@
-"""Name pointers, which find accounts and aliases in any spelling (docs/decisions/0049)."""
+"""Name pointers, which find accounts and aliases in any spelling (docs/design/gateway.md)."""

@@ -46,7 +46,7 @@ class FaultyBucket:
         self.in_flight: list[Callable[[], object]] = []
         self.faults = 0  # The number of requests so far that did not behave correctly.
         # The objects that a duplicate of a successful upload has created again after their
-        # deletion. The collector does not scan for them (docs/decisions/0043).
+        # deletion. The collector does not scan for them (docs/design/buckets.md).
         self.recreated: set[str] = set()
         # This is called with the name of each object in a delete request.
         self.on_delete: Callable[[str], None] = lambda _: None

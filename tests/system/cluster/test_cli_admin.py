@@ -20,7 +20,7 @@ from mailraft.cluster.ops.certs import authority
 
 COMMAND = (sys.executable, "-m", "mailraft.cluster.cli")
 DEADLINE_S = 60.0
-PAGE = (Path(__file__).parents[3] / "docs/json.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/reference/json.md").read_text("utf-8")
 DOCUMENTED = {
     name: json.loads(text)
     for name, text in re.findall(
@@ -51,7 +51,9 @@ class Shell:
         return output.partition("\n")[0]
 
     async def json(self, *arguments: str) -> Any:
-        """Run a command and return its JSON output after checking it against docs/json.md."""
+        """Run a command and return its JSON output after checking it against
+        docs/reference/json.md.
+        """
         _, output = await self.run(*arguments, "-o", "json")
         parsed = json.loads(output)
         command = " ".join(arguments[:2])

@@ -26,7 +26,9 @@ def test_a_stale_page_is_found(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The check fails for an outdated page and prints the difference."""
-    monkeypatch.setitem(gen_docs.PAGES, "cli.md", lambda: gen_docs.render_cli_page() + "one more\n")
+    monkeypatch.setitem(
+        gen_docs.PAGES, "reference/cli.md", lambda: gen_docs.render_cli_page() + "one more\n"
+    )
     assert gen_docs.main(["--check"]) == 1
     assert "+one more" in capsys.readouterr().out
 
@@ -76,7 +78,7 @@ def test_every_setting_is_on_its_page(kind: type[NodeSettings | RouterSettings])
 
 def test_the_api_reference_is_complete() -> None:
     """The API reference has every method and comment, and no link is ambiguous."""
-    page = (gen_docs.DOCS / "api-reference.md").read_text("utf-8")
+    page = (gen_docs.DOCS / "reference/api-reference.md").read_text("utf-8")
     for method, _ in load_methods(PUBLIC_PACKAGE).values():
         assert re.search(rf"\n#### {method.name}\n\n.+ → ", page), method.name
     words = set(re.findall(r"\w+", page))

@@ -110,8 +110,8 @@ class ReadShardBegin(_message.Message):
     """The node's wall-clock time before it read any data."""
     configuration_version: _builtins.int
     """The version of the shard's Raft configuration. It encodes how often a quorum was forced
-    (docs/decisions/0020), and thereby identifies the history to which the snapshot belongs. 0 if
-    the node's release does not report it.
+    (docs/design/recovery.md), and thereby identifies the history to which the snapshot belongs. 0
+    if the node's release does not report it.
     """
     last_slot: _builtins.int
     """The shard has given all slots above this one to its children. Absent before release 0.6.0."""

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 class BackupServiceStub:
     """Lets an operator back up the shards of which a node has a replica, and restore accounts
-    (docs/decisions/0012).
+    (docs/design/recovery.md).
     """
 
     def __init__(self, channel):
@@ -70,7 +70,7 @@ class BackupServiceStub:
 
 class BackupServiceServicer:
     """Lets an operator back up the shards of which a node has a replica, and restore accounts
-    (docs/decisions/0012).
+    (docs/design/recovery.md).
     """
 
     def ReadShard(self, request, context):
@@ -105,7 +105,7 @@ class BackupServiceServicer:
     def RenewStoreToken(self, request, context):
         """Reports whether the node knows the token of a backup store, and records the next one in its
         data directory. A copy of the cluster does not know the tokens that were issued after it was
-        made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+        made (docs/design/buckets.md). Nodes before 0.6.0 return UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -170,7 +170,7 @@ def add_BackupServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class BackupService:
     """Lets an operator back up the shards of which a node has a replica, and restore accounts
-    (docs/decisions/0012).
+    (docs/design/recovery.md).
     """
 
     @staticmethod

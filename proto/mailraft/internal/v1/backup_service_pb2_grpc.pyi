@@ -28,7 +28,7 @@ GRPC_VERSION: str
 
 class BackupServiceStub:
     """Lets an operator back up the shards of which a node has a replica, and restore accounts
-    (docs/decisions/0012).
+    (docs/design/recovery.md).
     """
 
     @_typing.overload
@@ -55,7 +55,7 @@ class BackupServiceStub:
     RenewStoreToken: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]
     """Reports whether the node knows the token of a backup store, and records the next one in its
     data directory. A copy of the cluster does not know the tokens that were issued after it was
-    made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+    made (docs/design/buckets.md). Nodes before 0.6.0 return UNIMPLEMENTED.
     """
     RecordBackup: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RecordBackupRequest, _backup_service_pb2.RecordBackupResponse]
     """Tells the node that a backup has just been completed, so that the cluster status can show its
@@ -69,7 +69,7 @@ class BackupServiceStub:
 @_typing.type_check_only
 class BackupServiceAsyncStub(BackupServiceStub):
     """Lets an operator back up the shards of which a node has a replica, and restore accounts
-    (docs/decisions/0012).
+    (docs/design/recovery.md).
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -93,7 +93,7 @@ class BackupServiceAsyncStub(BackupServiceStub):
     RenewStoreToken: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]  # type: ignore[assignment]
     """Reports whether the node knows the token of a backup store, and records the next one in its
     data directory. A copy of the cluster does not know the tokens that were issued after it was
-    made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+    made (docs/design/buckets.md). Nodes before 0.6.0 return UNIMPLEMENTED.
     """
     RecordBackup: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RecordBackupRequest, _backup_service_pb2.RecordBackupResponse]  # type: ignore[assignment]
     """Tells the node that a backup has just been completed, so that the cluster status can show its
@@ -106,7 +106,7 @@ class BackupServiceAsyncStub(BackupServiceStub):
 
 class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
     """Lets an operator back up the shards of which a node has a replica, and restore accounts
-    (docs/decisions/0012).
+    (docs/design/recovery.md).
     """
 
     @_abc_1.abstractmethod
@@ -152,7 +152,7 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_backup_service_pb2.RenewStoreTokenResponse, _abc.Awaitable[_backup_service_pb2.RenewStoreTokenResponse]]:
         """Reports whether the node knows the token of a backup store, and records the next one in its
         data directory. A copy of the cluster does not know the tokens that were issued after it was
-        made (docs/decisions/0042). Nodes before 0.6.0 return UNIMPLEMENTED.
+        made (docs/design/buckets.md). Nodes before 0.6.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

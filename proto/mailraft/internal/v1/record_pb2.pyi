@@ -193,7 +193,7 @@ class GroupRecord(_message.Message):
     amnesic: _builtins.bool
     """True while the replica is rejoining: it started with an empty disk and cannot know whether it
     voted or acknowledged entries before. It does neither until it has found out
-    (docs/consensus.md).
+    (docs/design/consensus.md).
     """
     diverged: _builtins.bool
     """True if the replica's state diverged from the majority. It no longer votes or serves requests."""

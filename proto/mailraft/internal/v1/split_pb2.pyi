@@ -36,7 +36,7 @@ class _SplitPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SplitPhase
 
 class SplitPhase(_SplitPhase, metaclass=_SplitPhaseEnumTypeWrapper):
     """The records and commands with which a shard, the parent, gives its upper slots to a new shard,
-    the child. All of them require feature level 5. docs/decisions/0050 explains the design.
+    the child. All of them require feature level 5. docs/design/cluster.md explains the design.
     """
 
 SPLIT_PHASE_UNSPECIFIED: SplitPhase.ValueType  # 0

@@ -31,7 +31,7 @@ from memory_bucket import MemoryBucket
 pytestmark = pytest.mark.slow
 
 DEADLINE_S = 60
-PAGE = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[4] / "docs/reference/json.md").read_text("utf-8")
 
 
 class ColdSite:
@@ -92,7 +92,9 @@ class ColdSite:
                 await asyncio.sleep(0.2)
 
     async def run_json(self, line: str, status: int = 0) -> Any:
-        """Run a command with --json, and check that its output has the fields in docs/json.md."""
+        """Run a command with --json, and check that its output has the fields in
+        docs/reference/json.md.
+        """
         document = json.loads(await self.run(f"{line} --json", status))
         text = PAGE.partition(f"## mailraft {line}\n")[2].partition("```json\n")[2]
         documented = json.loads(text.partition("```")[0])

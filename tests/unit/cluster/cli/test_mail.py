@@ -237,8 +237,10 @@ def test_an_unknown_mailbox(shell: Shell) -> None:
 
 @pytest.mark.slow
 def test_json_is_as_documented(shell: Shell) -> None:
-    """The JSON output has exactly the fields that docs/json.md documents, in the same order."""
-    page = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
+    """The JSON output has exactly the fields that docs/reference/json.md documents, in the same
+    order.
+    """
+    page = (Path(__file__).parents[4] / "docs/reference/json.md").read_text("utf-8")
     shell.run("mailbox", "create", shell.account, "Work")
     for words in (("account", "list"), ("mailbox", "list"), ("mail", "list"), ("mail", "search")):
         command = " ".join(words)

@@ -19,7 +19,7 @@ from three_nodes import ThreeNodes, run_three_nodes, wait_until
 pytestmark = pytest.mark.slow
 
 MESSAGES = 5
-PAGE = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[4] / "docs/reference/json.md").read_text("utf-8")
 
 
 @pytest.fixture
@@ -42,7 +42,9 @@ async def run(nodes: ThreeNodes, *words: str, status: ExitCode = ExitCode.OK) ->
 
 
 async def run_json(nodes: ThreeNodes, *words: str, status: ExitCode = ExitCode.OK) -> Any:
-    """Run a command with --json, and check that its output has the fields in docs/json.md."""
+    """Run a command with --json, and check that its output has the fields in
+    docs/reference/json.md.
+    """
     document = json.loads((await run(nodes, *words, "--json", status=status)).stdout)
     text = PAGE.partition(f"## mailraft index {words[0]}\n")[2].partition("```json\n")[2]
     documented = json.loads(text.partition("```")[0])

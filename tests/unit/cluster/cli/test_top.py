@@ -82,7 +82,7 @@ def test_an_unreachable_node() -> None:
 def test_as_json() -> None:
     """The JSON output has the documented fields, with null for unknown load."""
     result = json.loads(json.dumps(top_view.to_json(build_snapshot())))
-    page = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/reference/json.md").read_text("utf-8")
     match = re.search(r"^## mailraft top$.*?^```json$(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert match is not None
     documented = json.loads(match[1])

@@ -11,7 +11,7 @@ from cli_runner import run_line
 from served_node import serve_node
 
 pytestmark = pytest.mark.slow
-PAGE = (Path(__file__).parents[4] / "docs/json.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[4] / "docs/reference/json.md").read_text("utf-8")
 
 
 @pytest.fixture(autouse=True)

@@ -25,8 +25,8 @@ from three_nodes import ThreeNodes, run_three_nodes, wait_until
 ROOT = Path(__file__).parents[4]
 DEPLOY = ROOT / "deploy/observability"
 ALERTS = (DEPLOY / "alerts.yml").read_text("utf-8")
-# The allowed label names. Each has a bounded set of values (docs/metrics.md); `le` belongs to
-# histograms.
+# The allowed label names. Each has a bounded set of values (docs/reference/metrics.md); `le`
+# belongs to histograms.
 LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "shard",
     "node",

@@ -1,4 +1,4 @@
-"""Checks that docs/invariants.md refers to existing, documented tests."""
+"""Checks that docs/design/invariants.md refers to existing, documented tests."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ import pytest
 from tests.contract.mutation import MUTANTS
 
 TESTS = Path(__file__).parents[3]
-PAGE = (TESTS.parent / "docs" / "invariants.md").read_text("utf-8")
+PAGE = (TESTS.parent / "docs" / "design/invariants.md").read_text("utf-8")
 ROWS = {
     int(row[1]): re.findall(r"`(\S+)::(\S+)`", row[0])
     for row in re.finditer(r"^\| (\d+) \|.*$", PAGE, re.MULTILINE)
