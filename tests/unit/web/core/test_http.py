@@ -125,6 +125,7 @@ async def test_invalid_requests_are_rejected_without_a_log_line(site, caplog):
         b"GET /login?next=\xff HTTP/1.1\r\n",
         b"GET /login/link/%ff%00 HTTP/1.1\r\n",
         b"OPTIONS * HTTP/1.1\r\n",
+        b"GET /login HTTP/1.1\r\n" + b"A: b\r\n" * 65,
     ]:
         assert (await exchange(site.server, request + END))[9:10] in (b"3", b"4"), request
     assert not [e for e in caplog.records if e.name.startswith(("mailraft.web", "aiohttp", "asy"))]

@@ -1,0 +1,261 @@
+"""Sends every route a real request from every kind of caller. `pytest -s` prints the table."""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from dataclasses import replace
+
+import pytest
+import pytest_asyncio
+
+from mailraft.accounts.administration import locks, shares
+from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.shares.policy import SharingPolicy
+from mailraft.accounts.shares.teams import create_team
+from mailraft.client import AsyncClient
+from mailraft.passwords import hashes
+from mailraft.v1 import common_pb2, document_pb2
+from mailraft.web.core.cookies import BrowserCookies
+from mailraft.web.endpoints import EndpointTls, MailEndpoint, MailEndpoints, MailProtocol
+from mailraft.web.records.links import create_login_link
+from mailraft.web.records.second_factor import SecondFactor
+from mailraft.web.records.sessions import SessionLogin
+from mailraft.web.server import ROUTES
+from mailraft.wire.name_search import WEB_ACCOUNT
+from web_access import (
+    ADMINS,
+    CASES,
+    COLLEAGUE,
+    EVERYBODY,
+    FOREIGNERS,
+    GLOBAL_ADMINS,
+    OWN_ADMINS,
+    OWN_TOKENS,
+    RECOVERY_CODE,
+    USERS,
+    WAITING,
+)
+from web_samples import add_deleted_mail, add_queued_mail, build_report
+from web_site import PASSWORD, WEB_KEY, run_web_site
+
+OWN_DOMAIN, OTHER_DOMAIN = AdminAuthority(("example.org",)), AdminAuthority(("example.net",))
+PLACEHOLDER = re.compile(r"\{(\w+)\}")
+
+
+class AccessTable:
+    """Creates callers and objects, and records the writes that each request causes."""
+
+    def __init__(self, site):
+        self.site, self.store, self.services = site, site.store, site.services
+        self.callers, self.writes, self.rows = {}, [], []
+
+    async def add_account(self):
+        name = f"u{secrets.token_hex(6)}@example.org"
+        account = await self.store.create_account(name)
+        await self.store.set_password(name, hashes.hash_password(PASSWORD))
+        return account
+
+    async def add_caller(self, kind):
+        """Return the name and the visitor of a new caller."""
+        site, admins = self.site, self.services.admins
+        authority = OWN_DOMAIN if "domain" in kind else GLOBAL_AUTHORITY
+        authority = OTHER_DOMAIN if kind in FOREIGNERS else authority
+        if kind == "nobody":
+            return "", site.visit()
+        if kind == "link":
+            return "one-time link", await site.open_link()
+        if kind.endswith("token"):
+            name = secrets.token_hex(6)
+            visitor = await site.use_token(authority, name, -1 if "expired" in kind else 0)
+            if "revoked" in kind:
+                await self.services.tokens.revoke(name)
+            return f"token:{name}", visitor
+        account = await self.add_account()
+        name = account.account_id
+        login = SessionLogin(name, account.incarnation, account.highest_modseq, login_name=name)
+        if "admin" in kind:
+            factor = SecondFactor(secret="A" * 32).replace_recovery_codes([RECOVERY_CODE])
+            await admins.set(name, authority)
+            await admins.save_factor(await admins.find(name), factor)
+            login = replace(login, factor_id=factor.id, awaits_second_factor=kind in WAITING)
+        cookie = await self.services.sessions.create(login)
+        return name, replace(site.visit(), cookies={"mailraft-session": cookie})
+
+    async def get_caller(self, kind):
+        if kind not in self.callers:
+            self.callers[kind] = await self.add_caller(kind)
+        return self.callers[kind]
+
+    async def add_objects(self, route, account=""):
+        """Return the values of a route's placeholders, in a new account by default."""
+        account = account or (await self.add_account()).account_id
+        kinds = {"account", *PLACEHOLDER.findall(f"{route.path} {CASES[route.name][1:]}")}
+        return {each: await self.add_object(each, account) for each in kinds}
+
+    async def add_object(self, kind, account):  # noqa: C901
+        store, name = self.store, f"{kind}-{account}"
+        match kind:
+            case "account":
+                name = account
+            case "search":
+                name = account.partition("@")[0]
+            case "admin":
+                name = (await self.services.admins.set(account, OWN_DOMAIN)).account_id
+            case "alias":
+                await store.set_alias(name, [account])
+            case "team":
+                await create_team(store, name, [account], SharingPolicy())
+            case "device":
+                await store.set_password(account, hashes.hash_password("device"), name=name)
+            case "disabled":
+                await store.disable_account(account)
+            case "mailbox":
+                role = common_pb2.MAILBOX_ROLE_TRASH
+                name = (await store.create_mailbox(account, "Trash", role=role)).id
+            case "deleted_mailbox":
+                await store.delete_mailbox(
+                    account, name := (await store.create_mailbox(account, "Old")).id
+                )
+            case "deleted_mail":
+                (name,) = await add_deleted_mail(store, account, ["Subject"])
+            case "queued_mail":
+                await add_queued_mail(store, account)
+                name = "1"
+            case "share":
+                context = AdminContext(store, GLOBAL_AUTHORITY)
+                name = (await shares.grant(context, account, COLLEAGUE, "read")).id
+            case "secret":
+                name = (await create_login_link(store, WEB_KEY, "")).rpartition("/")[2]
+        return name
+
+    async def send(self, route, kind, objects, *, with_csrf_token=True):
+        case, (_, visitor) = CASES[route.name], await self.get_caller(kind)
+        text = json.dumps([f"{route.path}?{case.query}", case.body])
+        path, body = json.loads(PLACEHOLDER.sub(lambda match: objects[match[1]], text))
+        cookies = BrowserCookies(visitor.cookies, self.services.key, uses_https=False)
+        token = cookies.issue_csrf_token() if with_csrf_token else ""
+        options = {"json": body if route.method != "GET" else None}
+        if route.method != "GET" and not path.startswith("/api/"):
+            options = {"data": {**(body or {}), "csrf_token": token}}
+        self.writes.clear()
+        self.site.audit.clear()
+        visitor = replace(visitor, cookies={"mailraft-session": cookies.session})
+        return await visitor.send(route.method, path, **options)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def table(tmp_path_factory):
+    """A web server with all routes."""
+
+    async def get_status():
+        return build_report(3, 1)
+
+    async def record_write(client, request, deadline_s):
+        is_lock = isinstance(request, document_pb2.WriteDocumentsRequest) and all(
+            each.name.startswith(locks.PREFIX) for each in request.changes
+        )
+        if hasattr(request, "write_options") and not is_lock:
+            table.writes.append(request)
+        return await send(client, request, deadline_s)
+
+    imap = MailEndpoint(MailProtocol.IMAP, "mail.example.org", 993, EndpointTls.IMPLICIT)
+    options = {"status": get_status, "endpoints": MailEndpoints((imap,))}
+    async with run_web_site(tmp_path_factory.mktemp("web"), **options) as site:
+        table, send = AccessTable(site), AsyncClient._send
+        await site.store.create_account(COLLEAGUE)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(AsyncClient, "_send", record_write)
+            patch.setattr(hashes, "MEMORY_KIB", 8)
+            patch.setattr("mailraft.web.records.sessions.EXTENSION_INTERVAL_MS", 10**9)
+            yield table
+    print("\n| route |", " | ".join(sorted(EVERYBODY)), "|")
+    print("|---" * (len(EVERYBODY) + 1) + "|", *table.rows, sep="\n")
+
+
+def test_every_route_has_a_case():
+    """A new route fails here until tests/support/web_access.py states who may use it."""
+    assert sorted(each.name for each in ROUTES) == sorted(CASES)
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize("route", list(ROUTES), ids=lambda route: route.name)
+async def test_route(table, route):
+    """The allowed callers succeed, and their changes are audited. The others write nothing."""
+    case, statuses = CASES[route.name], {}
+    objects = await table.add_objects(route)
+    for kind in sorted(EVERYBODY - case.allowed):
+        reply = await table.send(route, kind, objects)
+        statuses[kind] = "login" if reply.location else reply.status
+        refusals = (401, 403, 404, 422) if kind in FOREIGNERS else (401, 403)
+        assert reply.status in refusals or reply.location.startswith("/login"), kind
+        assert not table.writes, kind
+        assert all(each.denial_reason for each in table.site.audit), kind
+    if not route.read_only:
+        await check_forbidden_changes(table, route, objects)
+    for kind in sorted(case.allowed):
+        reply = await (
+            read(table, route, kind, objects) if route.read_only else change(table, route, kind)
+        )
+        statuses[kind] = reply.status
+    table.rows.append(
+        f"| {route.name} | {' | '.join(str(statuses[e]) for e in sorted(statuses))} |"
+    )
+
+
+async def check_forbidden_changes(table, route, objects):
+    """Check that a form needs its token, and that only global admins change an admin's account."""
+    case = CASES[route.name]
+    if route.method != "GET" and not route.path.startswith(("/api/", "/roundcube/")):
+        reply = await table.send(route, min(case.allowed), objects, with_csrf_token=False)
+        assert (reply.status, table.writes) == (403, [])
+    if case.allowed in (OWN_ADMINS, OWN_TOKENS) and not objects.keys() & {"new", "alias", "team"}:
+        await table.add_object("admin", objects["account"])
+        for kind in case.allowed - GLOBAL_ADMINS:
+            reply = await table.send(route, kind, objects)
+            assert (reply.status in (403, 422), table.writes) == (True, []), kind
+
+
+async def read(table, route, kind, objects):
+    """Check that a read succeeds, writes nothing, and shows only what the caller may see."""
+    reply = await table.send(route, kind, objects)
+    assert reply.status == (303 if route.path == "/" else 200), (kind, reply.text)
+    assert not reply.location.startswith("/login"), kind
+    assert not table.writes, kind
+    if kind in FOREIGNERS or CASES[route.name].allowed == USERS:
+        assert objects["account"] not in reply.text, kind
+    elif "search" in objects:
+        assert objects["account"] in reply.text, kind
+    return reply
+
+
+async def change(table, route, kind):
+    """Check that a change succeeds, and that the audit logs name its author and its account."""
+    author, _ = await table.get_caller(kind)
+    is_personal = route.path.startswith("/account/") or route.path.endswith(("/code", "-factor"))
+    objects = await table.add_objects(route, author if is_personal else "")
+    affected = next(objects[e] for e in ("new", "alias", "team", "account") if e in objects)
+    reply = await table.send(route, kind, objects | ({"account": COLLEAGUE} if is_personal else {}))
+    assert reply.status < 400, (kind, reply.text)
+    is_login = route.path.startswith(("/login", "/logout"))
+    if (is_login and "token" not in kind) or route.path == "/account/password":
+        del table.callers[kind]  # Its session has been replaced.
+    if route.path == "/logout":
+        if kind not in USERS | ADMINS | WAITING:
+            return reply
+        affected = WEB_ACCOUNT if kind == "link" else author
+    elif "secret" in objects:
+        author, affected = "one-time link", WEB_ACCOUNT
+        table.callers.pop("link", None)  # The new session may have displaced that caller's.
+    elif CASES[route.name].allowed == EVERYBODY:
+        author = affected
+    records = [(e.method, e.caller, e.account, e.denial_reason) for e in table.site.audit]
+    assert records == [(route.name, author, affected, "")], kind
+    written = {each.account_id for each in table.writes}
+    assert written == {affected} if is_personal else affected in written, kind
+    if not is_login and route.path != "/second-factor":
+        assert author in {each.write_options.actor for each in table.writes}, kind
+    return reply
