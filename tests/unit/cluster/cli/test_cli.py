@@ -238,7 +238,7 @@ def test_certificates_are_created_and_listed(tmp_path: Path) -> None:
     assert "already" in _run("certs", "init", "--nodes", "1").output
     assert (tmp_path / ".mailraft/certs/node-1.key").exists()
     listed = json.loads(_run("certs", "list", "-o", "json").output)
-    names = ["ca", "admin", "auditor", "client", "gateway", "node-1", "router"]
+    names = ["ca", "admin", "auditor", "client", "gateway", "node-1", "router", "web"]
     assert [each["name"] for each in listed] == names
     assert all(each["days_left"] > 300 for each in listed)
     table = _run("certs", "list").output.splitlines()

@@ -60,7 +60,7 @@ def test_a_failure_is_printed_with_its_fix(host: InstalledHost) -> None:
     [
         ("--dir=missing", "No such file"),
         ("--dir=certs", "has no node-N.toml"),
-        ("--only=dns", "the checks are settings, "),
+        ("--only=nothing", "the checks are settings, "),
     ],
 )
 def test_bad_arguments(

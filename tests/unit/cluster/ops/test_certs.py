@@ -27,7 +27,7 @@ def _load_certificate(directory: Path, name: str) -> x509.Certificate:
 def test_a_cluster_gets_an_authority_and_its_certificates(tmp_path: Path) -> None:
     """Each certificate is signed by the authority, names its role, and is valid for localhost."""
     created = authority.ensure(tmp_path, NAMES, hosts=["mail.example.org"])
-    assert created == ["ca", "node-1", "router", "client", "admin", "auditor", "gateway"]
+    assert created == ["ca", "node-1", "router", "client", "admin", "auditor", "gateway", "web"]
     root = _load_certificate(tmp_path, "ca")
     for name, role in NAMES:
         certificate = _load_certificate(tmp_path, name)
@@ -47,7 +47,7 @@ def test_keys_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     directory = tmp_path / "certs"
     authority.ensure(directory, NAMES)
     keys = list(directory.glob("*.key"))
-    assert len(keys) == 7
+    assert len(keys) == 8
     assert {stat.S_IMODE(path.stat().st_mode) for path in keys} == {0o600}
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
 
