@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mailraft.cluster.cli.connect import LOCAL_DIRECTORY, ClusterConnection
+from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.local import runfile
 from mailraft.cluster.ops.certs import web_key
 from mailraft.cluster.setup.directory import SetupDirectory
@@ -19,6 +20,11 @@ def read_web_key(connection: ClusterConnection, key_file: Path | None = None) ->
 
     Raises SettingsError.
     """
+    if key_file is None and _find_cluster_directory(connection) is None:
+        raise SettingsError(
+            f"the web key of the cluster at {connection.target} is unknown",
+            f"name it with --key-file, such as DIRECTORY/web/{web_key.FILE_NAME} for `mailraft up`",
+        )
     directory = connection.certs or LOCAL_DIRECTORY / "web"
     return web_key.read(key_file or directory / web_key.FILE_NAME)
 
@@ -27,8 +33,8 @@ def find_web_url(connection: ClusterConnection) -> str:
     """Return the URL of the pages of `mailraft up` or `mailraft setup`, or "" if there is none."""
     if (local := load_local_settings(connection)) is not None:
         return local.url
-    path = SetupDirectory(_get_cluster_directory(connection)).description
-    if not path.exists():
+    directory = _find_cluster_directory(connection)
+    if directory is None or not (path := SetupDirectory(directory).description).exists():
         return ""
     from mailraft.cluster.setup import web_process
     from mailraft.cluster.setup.description_file import DescriptionChanges, DescriptionFile
@@ -38,9 +44,12 @@ def find_web_url(connection: ClusterConnection) -> str:
 
 def load_local_settings(connection: ClusterConnection) -> WebSettings | None:
     """Return the settings of the web process of `mailraft up`, or None for any other cluster."""
-    directory = _get_cluster_directory(connection)
-    path = directory / "web/web.toml"
-    if not path.exists() or runfile.read(directory) is None:
+    directory = _find_cluster_directory(connection)
+    if (
+        directory is None
+        or not (path := directory / "web/web.toml").exists()
+        or runfile.read(directory) is None
+    ):
         return None
     from mailraft.cluster.process import settings
 
@@ -48,5 +57,10 @@ def load_local_settings(connection: ClusterConnection) -> WebSettings | None:
     return settings.validate(settings.WebSettings, settings.read_file(path), path)
 
 
-def _get_cluster_directory(connection: ClusterConnection) -> Path:
-    return connection.certs.absolute().parent if connection.certs else LOCAL_DIRECTORY
+def _find_cluster_directory(connection: ClusterConnection) -> Path | None:
+    if connection.certs is not None:
+        return connection.certs.absolute().parent
+    # Without certificates, only the port shows whether this is the cluster in this directory.
+    run = runfile.read(LOCAL_DIRECTORY)
+    ports = {each.address.rpartition(":")[2] for each in (run.router, *run.nodes)} if run else ()
+    return LOCAL_DIRECTORY if connection.target.rpartition(":")[2] in ports else None

@@ -14,6 +14,9 @@ import aiohttp
 import pytest
 
 from local_up import invoke, invoke_json, run_up
+from mailraft.cluster.cli.connect import ClusterConnection
+from mailraft.cluster.cli.web_location import read_web_key
+from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.local import ports
 from mailraft.cluster.local.child import ChildProcess
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
@@ -39,6 +42,8 @@ def test_up_serves_the_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
             assert response.url.endswith("/admin/status")
             assert b"n1" in response.read()
         assert up["web"] in invoke("admin link").stdout
+        with pytest.raises(SettingsError, match="--key-file"):  # This is another cluster.
+            read_web_key(ClusterConnection("127.0.0.1:1", None, "admin"))
         key = tmp_path / ".mailraft/certs/web.secret"
         key.chmod(0o644)
         findings = invoke_json("doctor --only settings --only ports --only web")["findings"]
