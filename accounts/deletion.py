@@ -11,8 +11,10 @@ from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.documents import is_queued_mail
 from mailraft.accounts.queue import entries
 from mailraft.client import AsyncClient
+from mailraft.common.errors import SettingsError
 from mailraft.v1 import account_pb2
 from mailraft.wire import limits
+from mailraft.wire.name_search import WEB_ACCOUNT
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +29,8 @@ class AccountDeletion:
     @classmethod
     async def plan(cls, client: AsyncClient, account_id: str, domains: Iterable[str] = ()) -> Self:
         """Plan a deletion. In `domains`, the target `user@domain` refers to the account `user`."""
+        if account_id == WEB_ACCOUNT:  # The admins would keep their rights without being listed.
+            raise SettingsError(f"{WEB_ACCOUNT} belongs to the web process and cannot be deleted")
         account = await client.get_account(account_id)
         references, warnings = await alias_warnings.load_references(
             client, domains, deleting=account_id

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
 from mailraft.accounts.aliases.warnings import describe_ambiguous, load_references
+from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.renaming.intents import read_targets, wait_for_name_indexes
 from mailraft.accounts.renaming.protocol import AccountRename
@@ -47,6 +48,8 @@ async def preview_account_rename(
     messages, entries = await _check(client, old, new, operator or client)
     references, warnings = await load_references(client, domains)
     warnings += await describe_ambiguous(references, old)
+    if await is_admin(client, old):
+        warnings.append(f"{new} will not be an admin until you run `mailraft admin add` for it")
     if entries is not None and not any(each.name == new for each in entries):
         warnings += await NewNameCheck(client, entries).check_account(new, replacing=old)
     return RenameResult(messages, await _plan_aliases(references, old, new), warnings)

@@ -68,7 +68,8 @@ def test_admins_and_links():
     change("admin add anna@example.org --domain example.org --max-accounts 50")
     assert json.dumps(run("admin list")) in PAGE
     change("admin reset anna@example.org")
-    assert run_line("account rename anna@example.org ann@example.org --yes").exit_code == 0
+    assert run_line("account delete $web --yes").stderr.count("cannot be deleted")
+    assert "admin add" in run_line("account rename anna@example.org ann@example.org --yes").stderr
     assert "no longer an admin" in run_line("admin list --key-file key").stderr
     change("admin remove anna@example.org")
     assert not run_line("admin list --key-file key").stderr

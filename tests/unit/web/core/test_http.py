@@ -225,3 +225,15 @@ async def test_uvloop_answers_an_early_client_hello(tmp_path):
             await listener.close(0)
 
     await asyncio.to_thread(uvloop.run, run())
+
+
+async def test_a_slow_body_does_not_outlast_a_revocation(site):
+    """The caller is identified when the request is complete, and not when it begins."""
+    token = await site.use_token(name="slow")
+
+    async def stream():
+        yield b"{"
+        await site.services.tokens.revoke("slow")
+        yield b"}"
+
+    assert (await token.send("POST", "/api/v1/accounts", data=stream())).status == 401
