@@ -115,7 +115,8 @@ class TimedHttpConnection(web.RequestHandler):
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
-            access_log=None,  # A path can contain an account name or a one-time link.
+            # A path can contain an account name or a one-time link.
+            access_log=None,  # type: ignore[arg-type]
             logger=log,
             auto_decompress=False,
             max_headers=HEADER_FIELDS_MAX,

@@ -75,8 +75,11 @@ def convert_error(error: Exception) -> WebError:
             return _convert_refusal(error)
         case errors.MailraftError() | TimeoutError():
             return _convert_store_error(error)
-    log.error("a request has failed unexpectedly", exc_info=error)
-    return WebError(500, "An internal error has occurred. The server's log has the details.")
+        case _:
+            log.error("a request has failed unexpectedly", exc_info=error)
+            return WebError(
+                500, "An internal error has occurred. The server's log has the details."
+            )
 
 
 def _convert_refusal(error: ClusterError) -> WebError:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from aiohttp import web
 
@@ -13,7 +13,7 @@ from mailraft.web.core.context import WebContext
 __all__ = ["RouteAccess", "WebHandler", "WebRoute", "WebRoutes"]
 
 WebHandler = Callable[[WebContext], Awaitable[web.Response]]
-_Decorator = Callable[[WebHandler], WebHandler]
+_H = TypeVar("_H", bound=WebHandler)
 
 
 class WebRoute(NamedTuple):
@@ -45,20 +45,22 @@ class WebRoutes:
 
     def add(
         self, method: str, path: str, access: RouteAccess, *, read_only: bool | None = None
-    ) -> _Decorator:
+    ) -> Callable[[_H], _H]:
         """Return a decorator that adds a handler. By default, only GET is read-only."""
 
-        def register(handler: WebHandler) -> WebHandler:
+        def register(handler: _H) -> _H:
             is_read_only = method == "GET" if read_only is None else read_only
             self._routes.append(WebRoute(method, path, access, handler, is_read_only))
             return handler
 
         return register
 
-    def get(self, path: str, access: RouteAccess) -> _Decorator:
+    def get(self, path: str, access: RouteAccess) -> Callable[[_H], _H]:
         """Return a decorator that adds a handler for GET and HEAD."""
         return self.add("GET", path, access)
 
-    def post(self, path: str, access: RouteAccess, *, read_only: bool = False) -> _Decorator:
+    def post(
+        self, path: str, access: RouteAccess, *, read_only: bool = False
+    ) -> Callable[[_H], _H]:
         """Return a decorator that adds a handler for POST."""
         return self.add("POST", path, access, read_only=read_only)

@@ -55,7 +55,7 @@ class WebSessions:
         self._records = records
 
     async def create(self, login: SessionLogin) -> str:
-        """Create a session and return its cookie. The least recently used sessions make room."""
+        """Create a session and return its cookie. Beyond the limit, the next to expire end."""
         records, account_id = self._records, login.account_id
         session = WebSession(login, secrets.token_hex(32), records.now_ms(), records.now_ms())
         await self._write(session)

@@ -113,7 +113,7 @@ async def test_sessions_expire(site, name):
 
 
 async def test_sessions_are_bounded(site, name):
-    """The oldest session makes room, but logins without a code do not displace an admin."""
+    """The oldest session ends, but logins without a code do not displace an admin."""
     admin = await site.log_in_admin(name)
     waiting = []
     for _ in range(SESSIONS_PER_ACCOUNT_MAX):
