@@ -12,7 +12,7 @@ from mailraft.cluster.cli import app
 from mailraft.cluster.cli.released_options import RELEASED_SPELLINGS
 
 # These commands run a process until it is stopped, and their output is a log.
-PROCESSES = {"gateway", "node", "router"}
+PROCESSES = {"gateway", "node", "router", "web"}
 # These commands need no dry run, because they are read-only.
 READ_ONLY = {
     *("share list", "group list"),
