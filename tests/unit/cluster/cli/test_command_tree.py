@@ -15,7 +15,7 @@ from mailraft.cluster.cli.released_options import RELEASED_SPELLINGS
 PROCESSES = {"gateway", "node", "router", "web"}
 # These commands need no dry run, because they are read-only.
 READ_ONLY = {
-    *("share list", "group list"),
+    *("share list", "group list", "admin list", "token list"),
     *("locate", "top", "hot", "slow-log", "version", "node list", "node status", "account show"),
     *(
         "account log-name",
