@@ -37,7 +37,7 @@ Kinds: TypeAlias = "Collection[account_pb2.NameKind.ValueType]"
 
 
 @dataclass(frozen=True, slots=True)
-class SearchPage(Generic[Item]):
+class NamePage(Generic[Item]):
     """One page of results. `next_after` requests the next page, and is empty on the last one.
 
     `total` counts all names of the requested kinds and domains, whether or not they match the text.
@@ -56,7 +56,7 @@ async def search_accounts(
     kinds: Kinds = (USER, TEAM),
     after: str = "",
     limit: int = 50,
-) -> SearchPage[account_pb2.Account]:
+) -> NamePage[account_pb2.Account]:
     """Return the matching accounts whose names follow `after`."""
     page = await search_names(client, kinds, text, domains=domains, after=after, limit=limit)
     return await _read_items(page, partial(client.get_account, consistency=Consistency.LEASE))
@@ -69,7 +69,7 @@ async def search_aliases(
     domains: Collection[str] | None = None,
     after: str = "",
     limit: int = 50,
-) -> SearchPage[login_pb2.Alias]:
+) -> NamePage[login_pb2.Alias]:
     """Return the matching aliases whose names follow `after`."""
     page = await search_names(client, [ALIAS], text, domains=domains, after=after, limit=limit)
     return await _read_items(page, client.get_alias)
@@ -119,12 +119,12 @@ async def search_names(
     after: str = "",
     limit: int = 50,
     target_user: str | None = None,
-) -> SearchPage[str]:
+) -> NamePage[str]:
     """Return the matching names of all shards, or raise the error of a shard that is unreadable."""
     if not 1 <= limit <= limits.PAGE_SIZE_MAX:
         raise errors.BadFieldError(f"limit: must be from 1 to {limits.PAGE_SIZE_MAX}")
     if domains is not None and not domains:
-        return SearchPage([], "", 0)
+        return NamePage([], "", 0)
     search = partial(
         client.search_names,
         kinds=kinds,
@@ -139,7 +139,7 @@ async def search_names(
     names = list(islice(merged, limit + 1))
     has_more = len(names) > limit or any(each.more for each in responses)
     total = sum(each.total for each in responses)
-    return SearchPage(names[:limit], names[limit - 1] if has_more else "", total)
+    return NamePage(names[:limit], names[limit - 1] if has_more else "", total)
 
 
 async def _query_all_shards(
@@ -163,8 +163,8 @@ async def _query_all_shards(
 
 
 async def _read_items(
-    page: SearchPage[str], read: Callable[[str], Awaitable[Item]]
-) -> SearchPage[Item]:
+    page: NamePage[str], read: Callable[[str], Awaitable[Item]]
+) -> NamePage[Item]:
     """Read what the names of a page stand for, and leave out those that have just been deleted."""
     found: dict[str, Item] = {}
 
@@ -174,4 +174,4 @@ async def _read_items(
 
     await run_concurrently((partial(read_one, each) for each in page.items), CONCURRENT_CALLS_MAX)
     items = [found[each] for each in page.items if each in found]
-    return SearchPage(items, page.next_after, page.total)
+    return NamePage(items, page.next_after, page.total)

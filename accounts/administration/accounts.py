@@ -45,7 +45,7 @@ async def list_accounts(
     domain: str | None = None,
     after: str = "",
     limit: int = 50,
-) -> search.SearchPage[Account]:
+) -> search.NamePage[Account]:
     """Return one page of the caller's accounts that match a search text."""
     domains = context.select_domains(domain)
     return await search.search_accounts(

@@ -43,7 +43,7 @@ async def list_aliases(
     domain: str | None = None,
     after: str = "",
     limit: int = 50,
-) -> search.SearchPage[Alias]:
+) -> search.NamePage[Alias]:
     """Return one page of the caller's aliases that match a search text."""
     domains = context.select_domains(domain)
     return await search.search_aliases(

@@ -55,7 +55,8 @@ class ShardNames:
 
     def select(self, kinds: Collection[int], domains: Collection[str]) -> list[SortedNames]:
         """Return the lists with the names of some kinds in some domains, or else in all domains."""
-        wanted = ((kind, domain) for kind in kinds for domain in domains or [None])
+        scopes: list[str | None] = [*domains] if domains else [None]
+        wanted = ((kind, scope) for kind in kinds for scope in scopes)
         return [self._lists[each] for each in wanted if each in self._lists]
 
     def find_holders(self, kinds: Collection[int], user: str, after: str) -> Iterator[str]:

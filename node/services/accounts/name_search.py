@@ -42,10 +42,10 @@ class NameSearchHandler:
         while True:
             # A snapshot or a split can invalidate the index during each pause.
             index = self._open_index(replica, call)
-            if self._build(replica, index, time_slice):
-                lists = index.select(kinds, domains)
-                if not text or all(_repeat(each.summarize_next, time_slice) for each in lists):
-                    break
+            is_built = self._build(replica, index, time_slice)
+            lists = index.select(kinds, domains) if is_built else []
+            if is_built and all(_repeat(each.summarize_next, time_slice) for each in lists if text):
+                break
             if call.node.now_s() >= call.deadline_s:
                 raise errors.DeadlineExceededError("the names are still being indexed; try again")
             await time_slice.yield_if_expired()

@@ -191,7 +191,7 @@ class Retention(_message.Message):
     IGNORE_DEFAULT_FIELD_NUMBER: _builtins.int
     expunge_after_ms: _builtins.int
     """Messages that were saved in this mailbox longer ago than this are expunged from it, within
-    about an hour. From feature level 5, they wait while the quota leaves no room to keep them for
+    about an hour. From feature level 5, they wait while the quota leaves no space to keep them for
     undeletion. 0 means the cluster's setting for the roles TRASH and JUNK, and otherwise never.
     """
     undelete_window_ms: _builtins.int

@@ -348,6 +348,6 @@ async def test_name_search_follows_a_split(nodes, mail):
     await split.begin()
     await split.commit()
     split.publish()
-    assert await search.search_names(mail, kinds) == search.SearchPage(expected, "", 4)
+    assert await search.search_names(mail, kinds) == search.NamePage(expected, "", 4)
     await split.finish()
-    assert await search.search_names(mail, kinds) == search.SearchPage(expected, "", 4)
+    assert await search.search_names(mail, kinds) == search.NamePage(expected, "", 4)
