@@ -14,7 +14,9 @@ _numbers = itertools.count()
 def before_call(_context, case, _options):
     """Give most requests an unused Idempotency-Key and a matching If-Match."""
     number, headers = next(_numbers), case.headers or {}
-    if number % 8:
+    # Schemathesis adds the token again to a changed case, even one that tests its absence.
+    tested = getattr(case.meta and case.meta.phase.data, "parameter", None)
+    if number % 8 and tested != "Authorization":
         key = headers.get("Idempotency-Key")
         if isinstance(key, str) and re.fullmatch("[!-~]{1,255}", key):
             headers["Idempotency-Key"] = f"key-{number}"
