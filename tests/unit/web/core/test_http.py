@@ -125,6 +125,7 @@ async def test_invalid_requests_are_rejected_without_a_log_line(site, caplog):
         b"GET /login?next=\xff HTTP/1.1\r\n",
         b"GET /login/link/%ff%00 HTTP/1.1\r\n",
         b"OPTIONS * HTTP/1.1\r\n",
+        b"GET /login HTTP/1.1\r\n" + b"A: b\r\n" * 65,
     ]:
         assert (await exchange(site.server, request + END))[9:10] in (b"3", b"4"), request
     assert not [e for e in caplog.records if e.name.startswith(("mailraft.web", "aiohttp", "asy"))]
@@ -224,3 +225,15 @@ async def test_uvloop_answers_an_early_client_hello(tmp_path):
             await listener.close(0)
 
     await asyncio.to_thread(uvloop.run, run())
+
+
+async def test_a_slow_body_does_not_outlast_a_revocation(site):
+    """The caller is identified when the request is complete, and not when it begins."""
+    token = await site.use_token(name="slow")
+
+    async def stream():
+        yield b"{"
+        await site.services.tokens.revoke("slow")
+        yield b"}"
+
+    assert (await token.send("POST", "/api/v1/accounts", data=stream())).status == 401
