@@ -1,4 +1,8 @@
-"""Checks one use of a command or test against its definition, and gives access to its arguments."""
+"""Checks one use of a command or test against its definition, and gives access to its arguments.
+
+A constant argument is checked, folded and parsed at compile time. If the argument contains
+variables, the same code runs at run time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Everything that a Sieve script can learn about the outside world, apart from the message."""
+"""Everything that a Sieve script can learn about the outside world, apart from the message.
+
+Included scripts, mailboxes and duplicate keys come from synchronous functions. One that lacks its
+data raises an exception, and the caller fetches the data and runs the scripts again.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,12 @@ accounts are marked first, and address lookups lead both names to the old accoun
 exists. It is deleted only if it has not changed since the last catch-up, and its name becomes an
 alias in the same command. That deletion is the commit point: a later run resumes the copy before
 it, and only tidies up after it.
+
+The store freezes the account for the last round, so that no writer can starve the rename. The
+freeze expires by itself, because correctness rests on the conditional deletion and not on a clock.
+
+The newest run wins. Taking over changes the state of both accounts, and the writes of an older run
+are conditional on those states. A killed run therefore leaves no lock to wait for.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The document `pop3/uidls/UIDVALIDITY-BLOCK` covers one block of UIDs of the INBOX. UIDs are never
 reused, so the entry of an expunged message is harmless and is not removed.
+
+A rename and a restore save the earlier UID and UIDVALIDITY instead of a text, because they do not
+know the gateways' format. They do so for every account, since the store does not record who uses
+POP3. This takes about 30 bytes per message in the INBOX.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 The store applies a request id once, whichever RPC carries it. A retry therefore has no second
 effect on any gateway, even if the scripts have changed and now produce another write.
+
+One copy of the unchanged message, with any keywords, shares a DeliverMessages call with the other
+recipients. Anything else uses AppendMessages, or WriteDocuments if no copy is stored. A discard and
+a refusal are writes too, because a retry could otherwise be stored after a change of the script. A
+refusal also writes `sieve/rejected/ID`, from which a retry gets the same reply.
+
+The memory of `vacation`, `duplicate` and redirects is written conditionally. Of two concurrent
+deliveries, one fails its precondition and runs its scripts again, so no lock is needed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Turns the actions of the scripts into the plan of one write.
 
 An action that cannot be executed becomes a recorded failure, and never causes the loss of the mail.
+
+Each mailbox gets its own message, as with IMAP COPY, so that reading one copy does not mark the
+others as seen. Creating a mailbox is a separate write. It is skipped in a retry, but a delivery
+that is then deferred leaves an empty mailbox.
 """
 
 from __future__ import annotations

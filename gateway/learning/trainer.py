@@ -1,4 +1,10 @@
-"""The queue handler that posts the pending lessons of one account to rspamd."""
+"""The queue handler that posts the pending lessons of one account to rspamd.
+
+A lesson is deleted only if it is unchanged since it was read, so the last verdict is the last one
+posted. A lesson can be posted twice, which rspamd recognizes, and a request that has timed out may
+still be processed after the next one. With an undelete window of 0, or if more expunged mail than
+the quota is retained, a message can be gone before its lesson is posted.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 POP3 reports sizes with CRLF line endings. The store takes them from the IMAP summaries, or else
 reads the messages. With the cache, a gateway asks for each size once instead of at every login.
+
+Storing these sizes with the messages would change the record of every delivery.
 """
 
 from __future__ import annotations

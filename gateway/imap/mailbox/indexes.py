@@ -1,7 +1,10 @@
 """The gateway's cache of mailboxes: their UIDs, and small values of their messages.
 
-Each command first reads the MODSEQ of the mailbox from a majority of the nodes. It uses an index
+Each command first reads the MODSEQ of the mailbox at the consistency level LEASE. It uses an index
 only after all changes up to that MODSEQ have been applied to the index.
+
+STORE and APPEND need no separate read if their write returns the MODSEQ that directly follows the
+cached one. A FETCH of one body gets the MODSEQ together with the body.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Reads small values of many messages, such as flags and sizes, as tables.
 
 The values come from the mailbox index, and those that are not cached come from the store.
+
+Flags are loaded with ListFlags, and subjects and addresses with ListDerived. A node keeps and
+revalidates the flags that it has listed for large mailboxes, so that the next gateway gets them
+quickly.
 """
 
 from __future__ import annotations

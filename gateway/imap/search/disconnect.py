@@ -1,4 +1,8 @@
-"""Cancels a long search when its client has disconnected, so that the store stops working on it."""
+"""Cancels a long search when its client has disconnected, so that the store stops working on it.
+
+A client that has pipelined another command, or has closed only its sending direction, receives an
+untagged OK every second, because only a write shows whether it is still connected.
+"""
 
 from __future__ import annotations
 

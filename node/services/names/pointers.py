@@ -1,4 +1,13 @@
-"""Stores the pointer to each new name, and in rounds the pointers to all existing names."""
+"""Stores the pointer to each new name, and in rounds the pointers to all existing names.
+
+The node that creates a name first commits its pointer, so this works with every client, and a
+restore needs no pointers from the backup. A pointer that leads nowhere only costs a read.
+
+In a round, the leader of the first shard lists each shard, and then marks all shards as complete. A
+round follows the upgrade to feature level 5 and each forced recovery. Before it lists a shard, it
+records its number there. The shard then rejects a new name from a leader that does not know that
+round, so no name escapes both ways of getting a pointer.
+"""
 
 from __future__ import annotations
 
