@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.output import Output, OutputOption, emit, print_result, report_errors
+from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.ops.certs import authority, web_key
 from mailraft.cluster.ops.certs.authority import Step
 from mailraft.wire.server.access import Role
@@ -90,6 +91,15 @@ def issue(
             show_default="all",
         ),
     ] = [],  # noqa: B006  # as above
+    valid_days: Annotated[
+        float,
+        typer.Option(
+            "--valid-for",
+            parser=make_duration_parser("d", maximum=authority.CERTIFICATE_DAYS),
+            metavar="DAYS",
+            help="Lifetime of the certificate, in days or with a unit, such as 12h.",
+        ),
+    ] = authority.CERTIFICATE_DAYS,
     dry_run: DryRunOption = False,
     output: OutputOption = Output.TABLE,
 ) -> None:
@@ -99,8 +109,13 @@ def issue(
 
     Example: mailraft certs issue team --accounts 'team-*' --dir certs
     """
+    if not valid_days:
+        raise typer.BadParameter("--valid-for must be greater than 0")
+    lasts = dt.timedelta(days=valid_days)
     with report_errors(output):
-        authority.issue(folder, name, role, hosts=host, accounts=accounts, dry_run=dry_run)
+        authority.issue(
+            folder, name, role, hosts=host, accounts=accounts, lasts=lasts, dry_run=dry_run
+        )
     _print_created(folder, [name], output, dry_run=dry_run)
 
 

@@ -245,6 +245,18 @@ def test_certificates_are_created_and_listed(tmp_path: Path) -> None:
     assert table[0].split() == ["NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"]
 
 
+def test_a_certificate_can_have_a_short_lifetime() -> None:
+    """`--valid-for` shortens the lifetime, but can neither extend it nor make it zero."""
+    _run("certs", "init", "--nodes", "0")
+    _run("certs", "issue", "brief", "--valid-for", "36h")
+    _run("certs", "issue", "usual")
+    for value in ("0", "398", "soon"):
+        assert _run("certs", "issue", "brief", "--valid-for", value).exit_code == ExitCode.USAGE
+    listed = json.loads(_run("certs", "list", "-o", "json").output)
+    days = {each["name"]: each["days_left"] for each in listed}
+    assert (days["brief"], days["usual"]) == (1, 396)
+
+
 @pytest.mark.slow
 def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     """Certificates can be issued and rotated, dry runs change nothing, and steps name their
