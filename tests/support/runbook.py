@@ -2,11 +2,11 @@
 
 The commands come from code blocks marked `console rehearsed`:
 
-    $ mailraft check health                   on the operator's machine
-    n2# systemctl stop mailraft-node@2        as root on a node's host
-    > give up n2                              input for the prompt of the preceding command
+    $ mailraft check health                   on the workstation
+    mail2# systemctl stop mailraft-node@2     as root on that host
+    > give up mail2-1                         input for the prompt of the preceding command
 
-Runbooks use the host names and directories of docs/operations.md. Each rehearsal supplies local
+Runbooks use the host names and directories of docs/mail-server.md. Each rehearsal supplies local
 replacements for them.
 """
 
@@ -17,6 +17,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -30,9 +31,9 @@ UNTIL_S_MAX = 120.0
 _BLOCK = re.compile(r"^```console rehearsed\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _LINE = re.compile(r"(?P<host>[a-z0-9]*)[$#] (?P<command>.+)")
 _UNTIL = re.compile(r"until (?P<command>.+); do sleep (?P<pause>\d+); done")
-# The programs other than mailraft and systemctl that a runbook may use.
-_TOOLS = frozenset({"cp", "df", "install", "mv", "rm", "scp"})
-_REMOTE = re.compile(r"(?<=\s)[a-z0-9]+:(?=/)")
+_FOR = re.compile(r"for (?P<name>\w+) in (?P<values>[^;]+); do (?P<command>.+); done")
+# The programs other than mailraft that a rehearsal may really start.
+_TOOLS = frozenset({"chown", "cp", "df", "install", "mv", "rm", sys.executable})
 
 # The replacement for systemctl, called with the action and the unit name.
 Control = Callable[[str, str], Awaitable[None]]
@@ -53,7 +54,7 @@ def parse_steps(page: str) -> list[RunbookStep]:
     """Return the commands of a runbook's rehearsed blocks, in order."""
     parsed_steps: list[RunbookStep] = []
     for block in _BLOCK.findall((PAGES / f"{page}.md").read_text("utf-8")):
-        for line in block.splitlines():
+        for line in re.sub(r"\\\n +", "", block).splitlines():
             if line.startswith("> "):
                 parsed_steps[-1].typed.append(line.removeprefix("> "))
                 continue
@@ -65,7 +66,7 @@ def parse_steps(page: str) -> list[RunbookStep]:
 
 
 class Rehearsal:
-    """A runner for the commands of runbooks.
+    """A runner for the commands of runbooks, for which every host is the local machine.
 
     `desk` is the operator's working directory. `names` maps the hosts and paths used in a runbook
     to their local replacements.
@@ -76,10 +77,10 @@ class Rehearsal:
         desk: Path,
         environment: Mapping[str, str],
         names: Mapping[str, str],
-        control: Control,
+        control: Control | None = None,
     ) -> None:
-        self._desk, self._names, self._control = desk, dict(names), control
-        self._environment = {**os.environ, **environment}
+        self._desk, self.names, self._control = desk, dict(names), control
+        self._environment = environment
 
     async def run(
         self, page: str, *, expect: Mapping[str, int | None] | None = None
@@ -90,54 +91,67 @@ class Rehearsal:
         status.
         """
         for step in parse_steps(page):
-            print(f"\n{step.host}$ {step.command}", flush=True)
-            await self._run_step(step)
-            print(step.output, end="", flush=True)
-            wanted = (expect or {}).get(step.command, 0)
-            assert wanted in (None, step.status), (
-                f"{step.command}: exit status {step.status}, expected {wanted}"
-            )
+            await self.run_step(step, (expect or {}).get(step.command, 0))
             yield step
 
-    async def _run_step(self, step: RunbookStep) -> None:
-        until = _UNTIL.fullmatch(step.command)
-        if until is None:
+    async def run_step(self, step: RunbookStep, expect: int | None = 0) -> None:
+        """Run one step, and assert its exit status unless `expect` is None."""
+        print(f"\n{step.host}$ {step.command}", flush=True)
+        if loop := _UNTIL.fullmatch(step.command):
+            await self._run_until_success(step, loop["command"], float(loop["pause"]))
+        elif loop := _FOR.fullmatch(step.command):
+            for value in loop["values"].split():
+                await self._run_command(step, loop["command"].replace(f"${loop['name']}", value))
+                if step.status:
+                    break
+        else:
             await self._run_command(step, step.command)
-            return
+        print(step.output, end="", flush=True)
+        assert expect in (None, step.status), (
+            f"{step.command}: exit status {step.status}, expected {expect}"
+        )
+
+    async def _run_until_success(self, step: RunbookStep, command: str, pause_s: float) -> None:
         until_s = time.monotonic() + UNTIL_S_MAX
         while True:
-            await self._run_command(step, until["command"])
+            step.output = ""
+            await self._run_command(step, command)
             if step.status == 0:
                 return
             assert time.monotonic() < until_s, (
                 f"no success within {UNTIL_S_MAX:.0f} s: {step.output}"
             )
-            await asyncio.sleep(min(float(until["pause"]), 1.0))
+            await asyncio.sleep(min(pause_s, 1.0))
 
     async def _run_command(self, step: RunbookStep, command: str) -> None:
-        command = _REMOTE.sub("", command)  # every host is the local machine
-        for name in sorted(self._names, key=len, reverse=True):
-            command = command.replace(name, self._names[name])
-        program, *arguments = shlex.split(command)
-        if program == "systemctl":
-            action, unit = arguments
-            await self._control(action, unit)
-            return
-        if program == "mailraft":
-            program, *arguments = (*commands.COMMAND, *arguments)
+        for name in sorted(self.names, key=len, reverse=True):
+            command = command.replace(name, self.names[name])
+        await self._run_words(step, shlex.split(command))
+
+    async def _run_words(self, step: RunbookStep, words: list[str]) -> None:
+        if words[0] == "systemctl" and self._control is not None:
+            await self._control(*words[1:])
         else:
-            assert program in _TOOLS, f"runbooks may not use {program}"
-            program = "cp" if program == "scp" else program
-        result = await asyncio.to_thread(
-            subprocess.run,
-            (program, *arguments),
-            cwd=self._desk,
-            env=self._environment,
-            input="".join(f"{line}\n" for line in step.typed),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=COMMAND_S_MAX,
-            check=False,
-        )
-        step.output, step.status = result.stdout, result.returncode
+            await run_program(step, words, self._desk, self._environment)
+
+
+async def run_program(
+    step: RunbookStep, words: list[str], directory: Path, variables: Mapping[str, str]
+) -> None:
+    """Run a program with the input of a step, and record its output and exit status there."""
+    program, *arguments = words
+    assert program in {"mailraft", *_TOOLS}, f"runbooks may not use {program}"
+    result = await asyncio.to_thread(
+        subprocess.run,
+        (*commands.COMMAND, *arguments) if program == "mailraft" else words,
+        cwd=directory,
+        env={**os.environ, **variables},
+        input="".join(f"{line}\n" for line in step.typed),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=COMMAND_S_MAX,
+        check=False,
+    )
+    step.output += result.stdout
+    step.status = result.returncode

@@ -8,7 +8,6 @@ import shlex
 import subprocess
 import sys
 import tomllib
-import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
+from cli_without_build import write_empty_wheels
 from mailraft.cluster.cli import app
 from mailraft.cluster.local import ports
 from mailraft.cluster.ops.certs import authority
@@ -51,13 +51,9 @@ class Administrator:
         monkeypatch.setattr(program, "_iter_source_files", lambda _: [Path("pyproject.toml")])
         authority.ensure(home / "public", [("mail", Role.NODE)], hosts=[f"mail.{DOMAIN}"])
 
-    def _build_wheels(self, _work: Path, extras: Sequence[str], wheels: Path) -> None:
+    def _build_wheels(self, work: Path, extras: Sequence[str], wheels: Path) -> None:
         self.builds.append(extras)
-        wheels.mkdir(parents=True)
-        if "ldap" in extras:
-            (wheels / "bonsai-1-py3-none-any.whl").touch()
-        with zipfile.ZipFile(wheels / "mailraft-1-py3-none-any.whl", "w") as wheel:
-            wheel.writestr("mailraft/node/native/core/libcore.so", "")
+        write_empty_wheels(work, extras, wheels)
 
     def run(self, *arguments: str, stdin: str | None = None) -> Result:
         return CliRunner().invoke(app, list(arguments), input=stdin, catch_exceptions=False)
@@ -139,7 +135,7 @@ class LoopbackHost:
     def locate(self, path: str) -> Path:
         return self.root / path.lstrip("/")
 
-    def _start(self, service: Service, python: Path | str) -> None:
+    def _start(self, service: Service, python: Path | str = sys.executable) -> None:
         variables = self._read_environment(service)
         if service.kind == "backup":
             variables["MAILRAFT_CERTS"] = str(self.locate(variables["MAILRAFT_CERTS"]))

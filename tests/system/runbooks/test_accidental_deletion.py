@@ -7,10 +7,9 @@ import datetime as dt
 
 import pytest
 from tests.system.backup.test_backup import wait_until_archived
-from tests.system.runbooks.conftest import RunbookSite
+from tests.system.runbooks.bundle_site import BundleSite
 from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 
-import commands
 from mailraft.client import AsyncClient, MessageView
 from recorded_account import now_ms
 
@@ -49,48 +48,46 @@ def utc(time_ms: int) -> str:
     return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-async def test_runbook(site: RunbookSite) -> None:
+async def test_runbook(bundle_site: BundleSite) -> None:
     """Undelete, restore into a copy, restore in place and restore of a deleted account all work."""
-    options = (*commands.build_connection_options(site.cluster), "--store", str(site.store))
-    stream = commands.BackgroundCommand(site.directory / "stream.log", "backup", "stream", *options)
-    try:
-        async with (
-            site.cluster.client(deadline_s=30) as client,
-            DeliveryLoad(lambda: site.cluster.client(deadline_s=30), ("alice",)) as arriving,
-        ):
-            for account in ("alice", "bob"):
-                await create_sample_account(client, account)
-            await wait_until_archived(site.store, now_ms())
-            await asyncio.sleep(PAUSE_S)
-            before_ms = now_ms()
-            await asyncio.sleep(PAUSE_S)
-            accident_ms = now_ms()
-            await delete_everything(client, "alice")
-            await client.delete_account("bob", force=True)
-            await wait_until_archived(site.store, now_ms())
-            names = {
-                "2026-11-24T12:00:00Z": utc(accident_ms),
-                "2026-11-24T11:59:59Z": utc(before_ms),
-            }
-            async for step in site.rehearsal(names).run("accidental-deletion"):
-                if step.command.startswith("mailraft mail undelete") and "dry" not in step.command:
-                    assert await subjects(client, "alice") == {
-                        "INBOX": {*MESSAGES},
-                        "Kept": {*KEPT},
-                    }
-                if step.command == "mailraft mail list alice-then":
-                    await assert_restored(client, "alice-then")
-            await assert_restored(client, "alice")
-            await assert_restored(client, "bob")
-            await arriving.pause()
-            own = [b"Subject: %s\r\n\r\n" % each.encode() for each in (*MESSAGES, *KEPT)]
-            tally = await tally_messages(client, arriving.messages, own)
-            print(f"\n{tally}")
-            assert not tally.lost
-            assert not tally.doubled
-            assert not tally.altered
-    finally:
-        stream.kill()
+    site = bundle_site
+    async with (
+        site.prepare_backup_host(),
+        site.client() as client,
+        DeliveryLoad(site.client, ("alice",)) as arriving,
+    ):
+        for account in ("alice", "bob"):
+            await create_sample_account(client, account)
+        await wait_until_archived(site.store, now_ms())
+        await asyncio.sleep(PAUSE_S)
+        before_ms = now_ms()
+        await asyncio.sleep(PAUSE_S)
+        accident_ms = now_ms()
+        await delete_everything(client, "alice")
+        await client.delete_account("bob", force=True)
+        await wait_until_archived(site.store, now_ms())
+        site.names |= {
+            "2026-11-24T12:00:00Z": utc(accident_ms),
+            "2026-11-24T11:59:59Z": utc(before_ms),
+        }
+        async for step in site.run("accidental-deletion"):
+            if step.command.startswith("mailraft mail undelete") and "dry" not in step.command:
+                assert await subjects(client, "alice") == {
+                    "INBOX": {*MESSAGES},
+                    "Kept": {*KEPT},
+                }
+            if step.command == "mailraft mail list alice-then":
+                await assert_restored(client, "alice-then")
+        await assert_restored(client, "alice")
+        await assert_restored(client, "bob")
+        await arriving.pause()
+        own = [b"Subject: %s\r\n\r\n" % each.encode() for each in (*MESSAGES, *KEPT)]
+        tally = await tally_messages(client, arriving.messages, own)
+        print(f"\n{tally}")
+        assert not tally.lost
+        assert not tally.doubled
+        assert not tally.altered
+    assert not list(site.home.parent.rglob("restore.key"))
 
 
 async def subjects(client: AsyncClient, account: str) -> dict[str, set[str]]:

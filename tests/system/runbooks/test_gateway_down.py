@@ -21,7 +21,11 @@ async def test_runbook(tmp_path: Path) -> None:
 
     # This host has neither systemd units nor Postfix, and the current user runs its processes.
     options = f"--dir {host.directory} --user root --skip units --skip postfix --postfix-dir none"
-    names = {"--dir /etc/mailraft": options, "/etc/mailraft": str(host.directory)}
+    names = {
+        "mailraft doctor": f"mailraft doctor {options}",
+        "/etc/mailraft/gateway.toml": str(host.directory / "gateway.toml"),
+        "runuser -u mailraft -- ": "",
+    }
     environment = {
         "MAILRAFT_SERVER": host.values["gateway"]["server"],
         "MAILRAFT_CERTS": str(host.admin / "admin.pem"),
@@ -29,7 +33,7 @@ async def test_runbook(tmp_path: Path) -> None:
     with host.running():
         host.children["gateway"].kill()
         rehearsal = Rehearsal(tmp_path, environment, names, restart)
-        expect = {"mailraft doctor --dir /etc/mailraft": 1}
+        expect = {"mailraft doctor": 1}
         first, _, _, last, *_ = [
             step async for step in rehearsal.run("gateway-down", expect=expect)
         ]

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 
 import pytest
 from tests.system.backup.test_backup import read_archive_times_ms, wait_until_archived
+from tests.system.runbooks.bundle_site import BundleSite
 from tests.system.runbooks.conftest import RunbookSite
 from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 from tests.system.runbooks.messages import (
@@ -16,7 +16,6 @@ from tests.system.runbooks.messages import (
     list_message_ids,
 )
 
-import commands
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.node.common.interfaces import replica_id
 from mailraft.node.engine.files import quarantine
@@ -25,54 +24,47 @@ from recorded_account import now_ms
 
 pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
 
+RESTORE = "mailraft restore account --store /srv/backup"
 LOST = (2, 3)
 ACCOUNTS = ("alice", "bob", "carol", "dave")
 
 
-async def test_runbook(site: RunbookSite) -> None:
+async def test_runbook(bundle_site: BundleSite) -> None:
     """Recovery from a lagging survivor and the archive loses only unarchived messages.
 
     Deliveries continue throughout. At the end, every shard has three replicas again and the lost
     nodes are permanently removed.
     """
-    cluster = site.cluster
-    async with cluster.client(deadline_s=30) as client:
+    site, survivor = bundle_site, bundle_site.hosts["mail1"]
+    async with site.client() as client:
         for account in (*ACCOUNTS, "Hugo"):
             await client.create_account(account)
-    options = (*commands.build_connection_options(cluster), "--store", str(site.store))
-    stream = commands.BackgroundCommand(site.directory / "stream.log", "backup", "stream", *options)
-    try:
-        async with DeliveryLoad(lambda: cluster.client(deadline_s=30), ACCOUNTS) as arriving:
-            await arriving.wait_for_more(100)
-            cluster.terminate(1)
-            assert await cluster.stopped(1)
-            await arriving.wait_for_more(100)  # Only n2 and n3 store these messages.
-            await wait_until_archived(site.store, now_ms())
-            await arriving.wait_for_more(20)
-            for node in LOST:
-                cluster.kill_soon(node)
-            for node in LOST:
-                cluster.kill(node)
-                shutil.rmtree(cluster.data_folder(node))
-                cluster.forget(node)
-            await asyncio.sleep(1)  # The senders record the responses in flight.
-            lost_ms = now_ms()
-            cluster.start(1)
-            await site.wait_for_quorum_loss(1)
-            archived_ms = min(read_archive_times_ms(site.store).values())
-            await run_runbook(site, arriving)
-            await assert_point_in_time_restore(site, arriving, archived_ms)
-            await arriving.wait_for_more(20)
-    finally:
-        stream.kill()
-    assert "nothing to recover" in await site.mailraft("unsafe", "recover")
-    cluster_map = await site.map()
+    await wait_until_archived(site.store, now_ms())
+    async with site.prepare_backup_host(), DeliveryLoad(site.client, ACCOUNTS) as arriving:
+        await arriving.wait_for_more(100)
+        survivor.run_systemctl("stop", "mailraft-node@1")
+        await arriving.wait_for_more(100)  # Only mail2 and mail3 store these messages.
+        await wait_until_archived(site.store, now_ms())
+        await arriving.wait_for_more(20)
+        for number in LOST:
+            site.reinstall(number)
+        await asyncio.sleep(1)  # The senders record the responses in flight.
+        lost_ms = now_ms()
+        survivor.run_systemctl("restart", "mailraft-node@1")
+        await site.wait_for_output("mailraft unsafe recover --dry-run", "COMMITTED")
+        archived_ms = min(read_archive_times_ms(site.store).values())
+        await run_runbook(site, arriving)
+        await assert_point_in_time_restore(site, arriving, archived_ms)
+        await arriving.wait_for_more(20)
+    assert "nothing to recover" in await site.execute("mailraft unsafe recover")
+    await site.wait_for_lmtp("mail5")
+    cluster_map = site.read_map()
     for shard in (cluster_map.meta, *cluster_map.shards):
         assert len(shard.replicas) == 3, shard
         assert not {each.node_id for each in shard.replicas} & set(LOST)
     states = {node.id: node.state for node in cluster_map.nodes}
     assert all(states[node] == cluster_pb2.NODE_STATE_REMOVED for node in LOST)
-    async with cluster.client(deadline_s=30) as client:
+    async with site.client() as client:
         tally = await tally_messages(client, arriving.messages)
         found = await client.look_up_name("hugo")
         assert found.complete
@@ -88,11 +80,10 @@ async def test_runbook(site: RunbookSite) -> None:
 
 
 async def assert_point_in_time_restore(
-    site: RunbookSite, arriving: DeliveryLoad, at_ms: int
+    site: BundleSite, arriving: DeliveryLoad, at_ms: int
 ) -> None:
     """Assert that a point-in-time restore into another account works for the lost history."""
-    at, store = format_time(at_ms), str(site.store)
-    await site.mailraft("restore", "account", "bob", "--at", at, "--into", "then", "--store", store)
+    await site.execute(f"{RESTORE} bob --at {format_time(at_ms)} --into then", "mail1")
     async with site.client() as client:
         bodies = {
             await client.fetch_body("then", each) for each in await list_message_ids(client, "then")
@@ -103,16 +94,15 @@ async def assert_point_in_time_restore(
     assert not [each.acked_ms - at_ms for each in before if each.raw not in bodies]
 
 
-async def run_runbook(site: RunbookSite, arriving: DeliveryLoad) -> None:
+async def run_runbook(site: BundleSite, arriving: DeliveryLoad) -> None:
     """Run every command of the runbook, and repeat its restore command for each account."""
-    async for step in site.rehearsal().run("quorum-lost"):
+    async for step in site.run("quorum-lost"):
         if step.typed:
             assert "recovered meta s1 s2" in step.output
             await arriving.wait_for_more(20)
         if step.command.startswith("mailraft restore account alice"):
             for account in set(ACCOUNTS) - {"alice"}:
-                arguments = ("--before-recovery", "--store", str(site.store))
-                print(await site.mailraft("restore", "account", account, *arguments))
+                await site.execute(f"{RESTORE} {account} --before-recovery", "mail1")
 
 
 async def test_recovery_requires_the_exact_confirmation(site: RunbookSite) -> None:

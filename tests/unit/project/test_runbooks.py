@@ -28,8 +28,8 @@ def test_each_page_is_rehearsed_and_listed(name: str) -> None:
 
 
 def test_required_runbooks_exist() -> None:
-    """The runbooks for the seven most important incidents exist."""
+    """The runbooks for the most important incidents exist."""
     assert set(NAMES) >= {
         *("quorum-lost", "disk-replaced", "disk-full", "certificates-expired", "corrupt-node"),
-        *("accidental-deletion", "cluster-from-backup"),
+        *("accidental-deletion", "cluster-from-backup", "workstation-lost"),
     }

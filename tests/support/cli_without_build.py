@@ -1,0 +1,28 @@
+"""The `mailraft` command, with a setup that writes empty wheels instead of building real ones."""
+
+from __future__ import annotations
+
+import zipfile
+from collections.abc import Sequence
+from pathlib import Path
+from unittest import mock
+
+from mailraft.cluster.cli import app
+from mailraft.cluster.setup import program
+
+
+def write_empty_wheels(_work: Path, extras: Sequence[str], wheels: Path) -> None:
+    """Write the files that the setup expects of a build."""
+    wheels.mkdir(parents=True)
+    if "ldap" in extras:
+        (wheels / "bonsai-1-py3-none-any.whl").touch()
+    with zipfile.ZipFile(wheels / "mailraft-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("mailraft/node/native/core/libcore.so", "")
+
+
+if __name__ == "__main__":
+    with (
+        mock.patch.object(program, "_build_wheels", write_empty_wheels),
+        mock.patch.object(program, "_iter_source_files", lambda _: [Path("pyproject.toml")]),
+    ):
+        app()
