@@ -57,19 +57,19 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
     "node-slow": AlarmRunbook(
         "Check the CPU load of the host. Run more nodes on it, or move shards to other nodes.",
         ("mailraft top", "mailraft hot"),
-        "docs/observability.md#mailraftloopheld",
+        "docs/alerts.md#mailraftloopheld",
     ),
     "clock-off": AlarmRunbook(
         "Synchronize the clock of the node's host with an NTP server.",
         ("mailraft doctor --only clock",),
-        "docs/observability.md#mailraftclockoff",
+        "docs/alerts.md#mailraftclockoff",
     ),
     "disk-full": _DISK,
     "disk-nearly-full": _DISK,
     "disk-slow": AlarmRunbook(
         "Drain the node while you look for a failing disk or for other processes that use it.",
         ("mailraft node drain NODE",),
-        "docs/observability.md#mailraftflushslow",
+        "docs/alerts.md#mailraftflushslow",
     ),
     "damaged": AlarmRunbook(
         "Keep the node's data directory, check its disk, and restore the affected accounts from a "
@@ -92,7 +92,7 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         "Save a copy of the node's data directory, and report the problem. If a majority of the "
         "replicas agrees, this one is rebuilt automatically.",
         ("mailraft debug bundle",),
-        "docs/observability.md#mailraftreplicadiverged",
+        "docs/alerts.md#mailraftreplicadiverged",
     ),
     "copies-kept": AlarmRunbook(
         "Delete the copies when you are sure that the forced recovery has lost no mail.",
@@ -103,7 +103,7 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         "Start or replace the node that is behind. Do not delete the witness's data, which is the "
         "second copy of the recent mail.",
         ("mailraft node list",),
-        "docs/observability.md#mailraftwitnessloggrowing",
+        "docs/alerts.md#mailraftwitnessloggrowing",
     ),
     "cold-unavailable": _COLD,
     "cold-stalled": _COLD,

@@ -1,4 +1,4 @@
-# Prometheus alert rules. docs/observability.md explains each alert and its remedy. The `for`
+# Prometheus alert rules. docs/alerts.md explains each alert and its remedy. The `for`
 # durations assume a scrape interval of 5 to 15 seconds.
 groups:
   - name: mailraft

@@ -30,7 +30,7 @@ ACCOUNTS, SHARDS = 16, 4
 PAUSE_S, LONG_PAUSE_S = 0.02, 0.1  # These are the mean pauses between an account's operations.
 LOAD_S = 45.0
 TIMES = 20
-ACKED_MIN, OVERLAPPING_MIN = 1_000, 100  # A smaller run is inconclusive (docs/backup.md).
+ACKED_MIN, OVERLAPPING_MIN = 1_000, 100  # A smaller run is inconclusive.
 
 
 @pytest.fixture

@@ -81,15 +81,15 @@ def test_names_follow_the_conventions() -> None:
 
 
 def test_every_alert_is_documented() -> None:
-    """Every alert has a section in docs/observability.md with its meaning, diagnosis and remedy."""
-    page = (ROOT / "docs/observability.md").read_text("utf-8")
+    """Every alert has a section in docs/alerts.md with its meaning, diagnosis and remedy."""
+    page = (ROOT / "docs/alerts.md").read_text("utf-8")
     alerts = re.findall(r"- alert: (\w+)", ALERTS)
     assert len(alerts) == len(set(alerts)) > 10
     for alert in alerts:
         section = re.search(
             rf"^### {alert}\n\n(.+?)(?=^### |^## |\Z)", page, re.MULTILINE | re.DOTALL
         )
-        assert section is not None, f"docs/observability.md lacks {alert}"
+        assert section is not None, f"docs/alerts.md lacks {alert}"
         for part in ("**Means**", "**Look at**", "**Do**"):
             assert part in section[1], f"{alert} lacks {part}"
 
