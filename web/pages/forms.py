@@ -19,7 +19,7 @@ from mailraft.web.core.routes import WebHandler
 from mailraft.web.pages.formats import (
     format_sentence,
 )
-from mailraft.wire.errors import MailraftError
+from mailraft.wire.errors import MailraftError, OverQuotaError
 
 PAGE_ROWS: Final = 50
 LISTED_VALUES_MAX: Final = 1000
@@ -40,6 +40,9 @@ def attribute_to(field: str) -> Iterator[None]:
         yield
     except AdministrationError as error:
         raise FormError(error.field or field, format_sentence(error.message)) from None
+    except OverQuotaError:
+        message = "This does not fit into the quota. Delete other mail, or ask for more storage."
+        raise FormError(field, message) from None
     except (ClusterError, MailraftError) as error:
         converted = convert_error(error)
         if converted.status >= 500:

@@ -7,7 +7,7 @@ from typing import Final
 from aiohttp import web
 
 from mailraft.accounts.administration import passwords
-from mailraft.gateway.auth.logins import AuthenticationError
+from mailraft.gateway.auth.logins import STORE, AuthenticationError
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import convert_error
 from mailraft.web.core.routes import RouteAccess, WebRoutes
@@ -50,13 +50,19 @@ async def change_password(context: WebContext) -> web.Response:
 async def show_devices(context: WebContext, error: FormError | None = None) -> web.Response:
     stored = await passwords.list_passwords(context.administration, context.caller.account_id)
     return render_form(
-        context, "account/devices.html", error, devices=[each for each in stored if each.name]
+        context,
+        "account/devices.html",
+        error,
+        devices=[each for each in stored if each.name],
+        is_supported=STORE in context.options.logins.backends,
     )
 
 
 @ROUTES.post("/account/devices", RouteAccess.USER)
 @redisplay(show_devices)
 async def create_device_password(context: WebContext) -> web.Response:
+    if STORE not in context.options.logins.backends:
+        raise FormError("", "Device passwords do not work on this server.")
     name, user = read_text(context, "name"), context.caller.account_id
     # Otherwise, whoever finds an unlocked browser could obtain lasting access to the mail.
     await _confirm_password(context)

@@ -125,11 +125,11 @@ async def test_password_of_a_directory_is_not_replaced(site):
     """The page explains who manages the password, and a submitted form stores none."""
     await site.store.create_account(name := "carol@example.org")
     async with run_hook() as hook:
-        user = site.visit(
-            await site.add_server(logins=LoginOptions(("store", hook.create_backend())))
-        )
+        user = site.visit(await site.add_server(logins=LoginOptions([hook.create_backend()])))
         await user.post("/login", name=name, password=HOOK_PASSWORD)
         assert "organization manages" in (await user.get("/account/password")).text
+        reply = await user.post("/account/devices", name="Phone", current_password=HOOK_PASSWORD)
+        assert "do not work on this server" in reply.text
         form = {"password": PASSWORD, "repeated_password": PASSWORD}
         reply = await user.post("/account/password", current_password=HOOK_PASSWORD, **form)
     assert "was not changed" in reply.text
@@ -191,6 +191,9 @@ async def test_large_restore_is_refused_as_a_whole(site, monkeypatch):
     monkeypatch.setattr(deleted_mail, "RESTORED_MESSAGES_MAX", 2)
     assert "more than 2 messages" in (await user.post("/account/deleted/period", hours="1")).text
     monkeypatch.undo()
+    await site.store.update_account(name, max_messages=2)
+    assert "does not fit" in (await user.post("/account/deleted/period", hours="1")).text
+    await site.store.update_account(name, max_messages=3)
     assert "Restored 3 messages." in await submit(user, "/account/deleted/period", hours="1")
 
 
