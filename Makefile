@@ -92,6 +92,10 @@ BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(MEGABYTES),--megabytes $(MEGABYTES
 bench: $(VENV) ## list the benchmarks, or run one (NAME=benchmark; QUICK=1 for a short trial)
 	@$(BIN)/python -m bench $(NAME) $(BENCH_OPTIONS)
 
+.PHONY: web-screenshots
+web-screenshots: $(VENV) ## take the screenshots of docs/web.md (needs chromium and fonts-inter)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.web.pages.screenshots
+
 .PHONY: figures
 figures: $(VENV) ## measure and write all published figures, resumably (two hours; CORPUS, ONLY, QUICK=1)
 	@exec $(BIN)/python -m bench.publish $(BENCH_OPTIONS)

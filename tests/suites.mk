@@ -137,6 +137,17 @@ logins: $(VENV) ## log in against slapd and, if npm is installed, against oidc-p
 	@if command -v npm >/dev/null; then $(MAKE) --silent build/oidc-provider/.installed; fi
 	@$(PYTEST) tests/compat/logins
 
+AXE := tests/system/web/pages/axe
+build/axe/.installed: $(AXE)/package.json $(AXE)/package-lock.json
+	@mkdir -p $(@D) && cp $^ $(@D)
+	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
+	@touch $@
+
+.PHONY: web-pages
+web-pages: $(VENV) ## use every web page in Chromium, and check it with axe-core (needs npm; SCREENSHOTS=directory)
+	@if command -v npm >/dev/null; then $(MAKE) --silent build/axe/.installed; fi
+	@$(PYTEST) tests/system/web/pages -rs
+
 build/node-example/.installed: examples/node/package.json examples/node/package-lock.json
 	@mkdir -p $(@D) && cp $^ $(@D)
 	@cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund --loglevel error
