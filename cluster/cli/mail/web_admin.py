@@ -48,7 +48,7 @@ async def add(
 
     Whoever logs in next with the account's password sets up the second factor.
 
-    Example: mailraft admin add anna@example.org --domain example.org --max-accounts 50
+    Example: mailraft admin add anna@example.org --domain example.org
     """
     from mailraft.accounts.administration.authority import AdminAuthority
     from mailraft.web.records.admins import AdminRecords
@@ -111,7 +111,7 @@ async def reset(
     key_file: WebKeyOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Remove an admin's second factor and recovery codes, and end the admin's sessions.
+    """Remove an admin's second factor, recovery codes and sessions.
 
     Whoever logs in next with the account's password sets up a new second factor, so change the
     password first if somebody else may know it.
