@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Self
 
@@ -24,8 +25,9 @@ from mailraft.wire.name_search import is_hidden
 class AdminContext:
     """The caller of one request, with the settings by which the gateways interpret names.
 
-    `user` is the account with which the caller has logged in. The accounts of admins can be changed
-    only with `manages_admins`, because their control would give any other caller more authority.
+    `user` is the account with which the caller has logged in. The accounts of admins and of the
+    gateways' `master_users` can be changed only with `manages_admins`, because their control would
+    give any other caller more authority.
     """
 
     client: AsyncClient
@@ -35,6 +37,7 @@ class AdminContext:
     delimiter: RecipientDelimiter = DEFAULT_DELIMITER
     user: Account | None = None
     manages_admins: bool = False
+    master_users: Sequence[str] = ()
     pinned_id: str = ""
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
@@ -85,10 +88,20 @@ class AdminContext:
             raise _build_not_found_error(name)
         return account
 
+    def check_not_master_user(self, name: str) -> None:
+        """Raise NotPermittedError for a master user's name, whether or not its account exists."""
+        if not self.manages_admins and fold(name) in map(fold, self.master_users):
+            raise NotPermittedError(
+                f"{name} is a master user, so only an admin of all domains can create or change "
+                "it, and not with a token"
+            )
+
     async def find_changeable_account(self, name: str, *, allow_own: bool = False) -> Account:
         """Return an account like `find_account`, if the caller may change it now."""
         account = await self.find_account(name, allow_own=allow_own)
         is_own = allow_own and self.user is not None and name == self.user.account_id
+        if not is_own:
+            self.check_not_master_user(account.account_id)
         if not (is_own or self.manages_admins) and await is_admin(self.client, account.account_id):
             raise NotPermittedError(
                 f"{account.account_id} belongs to an admin, so only an admin of all domains can "

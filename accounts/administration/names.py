@@ -37,6 +37,7 @@ def parse_new_name(context: AdminContext, text: str, *, is_alias: bool) -> str:
     if not context.can_see(name := fold(text)):
         domains = ", ".join(context.authority.domains or ["none"])
         raise NotPermittedError(f"the address must be in one of your domains: {domains}", field)
+    context.check_not_master_user(name)
     return name
 
 

@@ -15,8 +15,14 @@ from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.doctor.ports import CONNECT_TIMEOUT_S, to_local_address
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 
-# If one of these differs, a name means another account on the pages than in a mail client.
-_SHARED_SETTINGS = ("domains", "recipient_delimiter", "login_backends", "share_across_domains")
+# If one of these differs, the pages and the gateway disagree about a user or the user's rights.
+_SHARED_SETTINGS = (
+    "domains",
+    "recipient_delimiter",
+    "login_backends",
+    "master_users",
+    "share_across_domains",
+)
 
 
 def check_web(host: DiagnosedHost) -> Iterator[Finding]:

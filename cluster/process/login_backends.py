@@ -17,21 +17,18 @@ from mailraft.gateway.auth.logins import LoginOptions
 
 
 def build_login_options(settings: LoginBackendSettings) -> LoginOptions:
-    """Return the back ends and, for a gateway, the master users. Raises SettingsError."""
+    """Return the back ends and the master users. Raises SettingsError."""
     options = LoginOptions(
         [
             name if name == "store" else _BUILDERS[name](settings)
             for name in settings.login_backends
         ],
+        master_users=settings.master_users,
         recipient_domains=settings.login_recipient_domains,
     )
     if not isinstance(settings, LoginSettings):
         return options
-    return replace(
-        options,
-        master_users=settings.master_users,
-        master_separator=settings.master_user_separator,
-    )
+    return replace(options, master_separator=settings.master_user_separator)
 
 
 def _build_hook(settings: LoginBackendSettings) -> Authenticator:

@@ -56,6 +56,7 @@ class WebProcess:
             trusted_proxies=[ip_network(each) for each in settings.trusted_proxies],
             domains=settings.domains,
             share_across_domains=settings.share_across_domains,
+            directory_device_passwords=settings.directory_device_passwords,
             recipient_delimiter=RecipientDelimiter(settings.recipient_delimiter),
             logins=build_login_options(settings),
             endpoints=settings.endpoints,

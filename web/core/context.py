@@ -65,6 +65,7 @@ class WebContext:
             delimiter=self.services.addresses.delimiter,
             user=user if caller.account_id else None,
             manages_admins=caller.authority.is_global and not caller.token_id,
+            master_users=options.logins.master_users,
         )
 
     @property

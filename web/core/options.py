@@ -34,6 +34,7 @@ class WebOptions:
     trusted_proxies: Sequence[IPv4Network | IPv6Network] = ()
     domains: Sequence[str] = ()
     share_across_domains: bool = False
+    directory_device_passwords: bool = False
     recipient_delimiter: RecipientDelimiter | None = None
     logins: LoginOptions = field(default_factory=LoginOptions)
     endpoints: MailEndpoints = field(default_factory=MailEndpoints)

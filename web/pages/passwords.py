@@ -54,15 +54,15 @@ async def show_devices(context: WebContext, error: FormError | None = None) -> w
         "account/devices.html",
         error,
         devices=[each for each in stored if each.name],
-        is_supported=STORE in context.options.logins.backends,
+        is_supported=_may_add_devices(context),
     )
 
 
 @ROUTES.post("/account/devices", RouteAccess.USER)
 @redisplay(show_devices)
 async def create_device_password(context: WebContext) -> web.Response:
-    if STORE not in context.options.logins.backends:
-        raise FormError("", "Device passwords do not work on this server.")
+    if not _may_add_devices(context):
+        raise FormError("", "Your administrator has not enabled device passwords.")
     name, user = read_text(context, "name"), context.caller.account_id
     # Otherwise, whoever finds an unlocked browser could obtain lasting access to the mail.
     await _confirm_password(context)
@@ -79,6 +79,13 @@ async def revoke_device_password(context: WebContext) -> web.Response:
         raise FormError("", "Choose a device.")
     await passwords.delete_password(context.administration, context.caller.account_id, name)
     return context.redirect("/account/devices", f"The password for {name} has been revoked.")
+
+
+def _may_add_devices(context: WebContext) -> bool:
+    # A stored password would let a user keep access after being removed from the directory.
+    return STORE in context.options.logins.backends and (
+        context.options.directory_device_passwords or not context.caller.has_external_password
+    )
 
 
 async def _confirm_password(context: WebContext) -> bool:

@@ -75,6 +75,11 @@ class WebSettings(LoginBackendSettings, MailLogSettings, TlsSettings, FrontendSe
     """
     share_across_domains: bool = False
     """Whether mailboxes may be shared with other domains. Use the same value as the gateways."""
+    directory_device_passwords: bool = False
+    """Whether users of LDAP or the hook may create device passwords for themselves.
+
+    These stay valid when the user is locked or removed there, until the account is disabled.
+    """
 
     @model_validator(mode="after")
     def _require_tls_beyond_loopback(self) -> Self:

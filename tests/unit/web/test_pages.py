@@ -129,11 +129,42 @@ async def test_password_of_a_directory_is_not_replaced(site):
         await user.post("/login", name=name, password=HOOK_PASSWORD)
         assert "organization manages" in (await user.get("/account/password")).text
         reply = await user.post("/account/devices", name="Phone", current_password=HOOK_PASSWORD)
-        assert "do not work on this server" in reply.text
+        assert "has not enabled device passwords" in reply.text
         form = {"password": PASSWORD, "repeated_password": PASSWORD}
         reply = await user.post("/account/password", current_password=HOOK_PASSWORD, **form)
     assert "was not changed" in reply.text
     assert not await site.store.list_passwords(name)
+
+
+@pytest.mark.parametrize("is_enabled", [False, True])
+async def test_device_passwords_of_a_directory_need_a_setting(site, is_enabled):
+    """By default, nobody can create a password that outlives the entry in the directory."""
+    async with run_hook() as hook:
+        logins = LoginOptions(["store", hook.create_backend()])
+        user = site.visit(
+            await site.add_server(logins=logins, directory_device_passwords=is_enabled)
+        )
+        await user.post("/login", name="carol@example.org", password=HOOK_PASSWORD)
+        reply = await user.post("/account/devices", name="Tablet", current_password=HOOK_PASSWORD)
+        assert reply.status == (200 if is_enabled else 422)
+        revoked = await user.post("/account/devices/revoke?name=Tablet")
+        assert (revoked.status == 303) == is_enabled
+
+
+async def test_a_master_user_cannot_be_taken_over(site):
+    """The password of a master user opens every account, also those of other domains."""
+    await site.add_user(existing := "support@masters.example")
+    logins = LoginOptions(master_users=[existing, "spare@masters.example"])
+    token = await site.use_token(AdminAuthority(("masters.example",)))
+    token.url = site.visit(await site.add_server(logins=logins)).url
+    body, accounts = {"password": "another password"}, "/api/v1/accounts"
+    for reply in (
+        await token.send("PUT", f"{accounts}/{existing.upper()}/password", json=body),
+        await token.send("DELETE", f"{accounts}/{existing}"),
+        await token.send("POST", accounts, json={"id": "Spare@masters.example", **body}),
+    ):
+        assert (reply.status, "is a master user" in reply.text) == (403, True), reply.text
+    assert await site.store.check_password(existing, PASSWORD) == ""
 
 
 async def test_device_password_is_shown_once(site, admin):

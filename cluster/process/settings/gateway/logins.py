@@ -25,7 +25,7 @@ _MasterUserSeparator = Annotated[
 
 
 class LoginBackendSettings(AddressSettings):
-    """The login back ends, which gateways and web processes share."""
+    """The login back ends and the master users, which gateways and web processes share."""
 
     login_backends: list[BackendName] = Field(default=["store"], min_length=1)
     """Login back ends, in the order in which they are asked: store, hook, ldap or oauth.
@@ -36,6 +36,11 @@ class LoginBackendSettings(AddressSettings):
     """Domains, besides `domains`, for whose addresses the login back ends are asked.
 
     The account of a user in such a domain is named after the full address.
+    """
+    master_users: list[Annotated[str, Field(min_length=1)]] = Field(default_factory=list)
+    """Exact ids of the accounts that may log in as any other user with their own credentials.
+
+    They can do so only on a gateway. A web process protects them like the accounts of admins.
     """
     hook: HookSettings | None = None
     """The HTTP hook, if `login_backends` lists it."""
@@ -63,7 +68,5 @@ class LoginBackendSettings(AddressSettings):
 class LoginSettings(LoginBackendSettings, PostfixSettings):
     """The settings for logins to a gateway."""
 
-    master_users: list[Annotated[str, Field(min_length=1)]] = Field(default_factory=list)
-    """Exact ids of the accounts that may log in as any other user with their own credentials."""
     master_user_separator: _MasterUserSeparator = "*"
     """Character that separates the user from the master user in the login name `user*master`."""
