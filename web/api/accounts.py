@@ -78,7 +78,7 @@ async def get_account(call: ApiCall) -> ApiResult[resources.AccountResource]:
 
 @OPERATIONS.add("PATCH", "/accounts/{account}", has_etag=True)
 async def update_account(
-    call: ApiCall, body: requests.AccountUpdate
+    call: ApiCall, body: requests.AccountPatch
 ) -> ApiResult[resources.AccountResource]:
     """Disable or enable an account, or change its quota.
 

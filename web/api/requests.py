@@ -88,7 +88,7 @@ class AccountCreate(RequestModel):
     """The users and groups (`group:NAME`) that get all rights in a team mailbox."""
 
 
-class AccountUpdate(RequestModel):
+class AccountPatch(RequestModel):
     """Changes to an account. A missing or null member is unchanged."""
 
     disabled: bool | None = Field(default=None, examples=[True])
