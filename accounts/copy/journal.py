@@ -6,6 +6,8 @@ expunged since, or mail that was delivered to the target.
 The ids of the originals are written atomically with their copies, to the document `last`. The ids
 of the copies are not known by then, but the copies were created at the MODSEQ of that document. The
 next write moves these pairs to a numbered document.
+
+A document of the journal also identifies the current run, and the writes of an older run fail.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Reads an account that is in use, and follows its change feed."""
+"""Reads an account that is in use, and follows its change feed.
+
+A pass returns the state that it read first. Objects that it read in a later state are read again by
+the next pass, because the change feed omits an object that was created and then destroyed. If the
+feed has expired, the pass lists the whole account.
+"""
 
 from __future__ import annotations
 

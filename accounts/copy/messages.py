@@ -2,6 +2,8 @@
 
 Each mailbox is filled in the order of its UIDs. A message is appended to the first of its mailboxes
 and added to each other one when that has its turn, which keeps the order in all of them.
+
+Two mailboxes can hold the same messages in opposite orders, so no single order of appends would do.
 """
 
 from __future__ import annotations

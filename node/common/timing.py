@@ -3,6 +3,10 @@
 A leader records these times for every entry, at the cost of a few clock readings regardless of the
 entry's contents. Metrics and the slow log use them, and tracing builds its spans from them
 afterwards.
+
+The trace of one delivery has 17 spans across a client, a router, a leader and two followers. Summed
+over all processes, tracing adds about 0.01 ms of CPU time to a delivery when it is disabled, 0.1 ms
+when the delivery is not sampled, and 1 ms when it is sampled.
 """
 
 from __future__ import annotations

@@ -24,4 +24,33 @@ See docs/design/consensus.md.
 - heartbeat.py: one heartbeat per peer for all groups.
 - frames.py: queueing and batching of outgoing envelopes.
 - settings.py: timeouts and size limits.
+
+Each of the following items names a behaviour of pysyncobj, and then its correction.
+tests/unit/node/consensus/test_corrections.py demonstrates defects on pysyncobj itself.
+
+- It never calls fsync. Votes and acknowledgements are held until their writes are durable
+  (`RaftGroup._required_sequence`).
+- An append deletes entries that match. `AppendReceiver` passes on only new or conflicting entries.
+- An acknowledgement has no term, and moves nextIndex backwards. `ProgressTracker.on_append_reply`
+  checks the term and keeps nextIndex.
+- The leader's own log counts before it is durable. `Raft.quorum_index` counts only durable copies.
+- Duplicated votes and votes of non-members count. `Election.on_vote_reply` counts each voter once.
+- A partitioned node deposes a healthy leader. Candidates run a pre-vote first.
+- The elections of a thousand groups delay each other beyond their timeouts. A node starts about 60
+  at once, and then 250 per second.
+- A message with a lower term gets no reply. `Election.reply_to_lower_term` sends the current term.
+- An isolated leader stays in office for 30 s. It steps down after one election timeout.
+- A linearizable read costs a log entry. `reads.py` implements ReadIndex.
+- Membership changes are unsafe, and replicas have no identity. `membership.py` changes one voter at
+  a time, and each envelope names a replica and its incarnation.
+- Leadership transfer fails under load. `transfer.py` defers proposals until the target has caught
+  up.
+- State is saved as dumps, and a stale dump erases the log. `compaction.py` and `snapshots.py`
+  replace dumps.
+- Each group has its own threads and sockets, and uses pickle. One host ticks all groups, messages
+  are protobuf, and pickle is disabled.
+- An exception while applying skips the entry. The runtime applies entries, and stops a replica that
+  cannot apply one.
+- A callback may never be called. Every wait has a deadline, after which a write fails with
+  `COMMIT_UNKNOWN`.
 """

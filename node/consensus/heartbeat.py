@@ -5,6 +5,9 @@ peer. The full set is sent until the peer acknowledges its version, and after th
 A group looks up the heartbeat state on demand, so receiving a heartbeat costs the same for one
 group as for a thousand. Acknowledgements also carry the promises on which leases rest (lease.py),
 and list only the groups for which no promise is made.
+
+A follower looks at the heartbeats of its leader's node only when its election timer expires. A
+leader looks at its followers' responses only when it would otherwise step down.
 """
 
 from __future__ import annotations

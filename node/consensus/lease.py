@@ -15,6 +15,15 @@ A leadership transfer must not wait for the promises to expire. The leader there
 lease before it sends TimeoutNow, and the vote requests name that lease. If the transfer is
 abandoned, those messages may still be in flight. The leader then asks for promises under the next
 lease number, and a follower that has made one ignores transfers that name an earlier lease.
+
+Ending the lease for the rest of the term would be simpler than numbering leases, but one failed
+transfer would then slow down a shard's reads until its next election.
+
+A newly elected leader holds no lease until it has committed an entry, and every read waits until
+the commit index is applied. A restarted leader numbers its heartbeats from a random start, so
+acknowledgements for its previous run do not count. A replica that is restarted, rebuilt or forced
+withholds its vote for PROMISE_S. A leader whose disk hangs sends no heartbeats, so its lease
+expires.
 """
 
 from __future__ import annotations

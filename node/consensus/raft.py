@@ -7,6 +7,13 @@ package decide which messages reach it, and correct its defects.
 All private pysyncobj names that mailraft reads or overrides are listed in `Raft` and REPLACED.
 test_pysyncobj.py checks them against the installed version, so that an incompatible upgrade fails
 visibly.
+
+To upgrade pysyncobj:
+
+1. Read the whole diff of syncobj.py between the two versions.
+2. Run test_pysyncobj.py, test_corrections.py, `make sim SEEDS=2000` and `make mutants`.
+3. If a defect has been fixed upstream, remove its correction and its item in __init__.py.
+4. Update PYSYNCOBJ_VERSION and pyproject.toml.
 """
 
 from __future__ import annotations

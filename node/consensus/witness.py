@@ -1,14 +1,49 @@
 """A witness, which is a replica that votes and stores the log but has no state machine.
 
-For Raft, a witness is an ordinary member: it stores whole entries, so elections and commits need no
-new proof. It differs in what it may forget and in what it does as a leader.
-docs/design/consensus.md argues each rule.
+A witness stores whole entries, so elections, commits, leases and rejoining work as for any voter
+(docs/design/consensus.md). WITNESS_BIT of the replica id marks it, so configurations need no
+further field. The bit is taken from the incarnation, because earlier releases allow every 32-bit
+node number.
 
-- It discards entries only up to the *replicated index*, which is committed and durable on every
-  full voter (`Raft.compute_replicated_index`).
-- It receives no snapshot. If the leader skips entries, it restarts its log (`AppendReceiver`).
-- It campaigns later than the full voters, unless it knows that its log is needed (`Election`).
-- As a leader it only replicates its log to a full voter, and then transfers leadership.
+Each safety rule below is followed by its reason. It has a scenario in
+tests/sim/witness_scenarios.py and a mutant in `make mutants`.
+
+- A witness discards entries up to the replicated index: the highest committed index that is durable
+  on every full voter (`Raft.compute_replicated_index`). The leader's own log counts only when it is
+  flushed, and a rejoining voter counts as empty. Committed entries are never truncated, so the full
+  voters keep them, and each can continue from the witness's log.
+- It discards nothing above its own commit index. Above that index, its log may still hold the
+  entries of an earlier leader.
+- If it lacks the entry at the start of the leader's log, it restarts its log after that entry. This
+  replaces a snapshot (`AppendReceiver`). That entry was committed without this witness, so a
+  majority of other voters has it and all earlier entries. The leader need not know their match
+  indexes, so this works while a full replica is down.
+- If it has that entry, it keeps its log. Its entries may be the second copy of those that the
+  leader has compacted.
+- After a lost disk, it restarts its log only at or below the replicated index. The lost disk may
+  have held a second copy. The witness finishes rejoining only when every entry is on two disks
+  again.
+- A voter is removed only if two of the remaining full voters have the latest configuration entry.
+  Learners do not hold back the replicated index, and a new witness may have skipped entries. Both
+  gaps end before the entry that promoted the learner, so the voter that leaves holds no second
+  copy.
+- A group with a witness has at least two full voters, and the witnesses are not a majority.
+  Discarded entries remain on two disks, and every quorum contains a replica that can serve.
+- A witness that leads accepts no proposal, read or membership change, and holds no lease. It
+  transfers leadership as soon as a full voter has its whole log. It has no state. It must still be
+  electable, because a lagging full replica cannot win against its longer log.
+- A witness receives leadership only from another witness, whose log starts too late for every
+  reachable full voter. During a replacement, the old witness may have entries that the new one has
+  skipped.
+- A witness campaigns after the full voters, but at once if it has rejected a candidate with a
+  shorter log (`Election`). The first rule avoids a second election, and the second avoids waiting
+  for an election that cannot succeed.
+
+Appends to a witness carry the replicated index, which the leader also sends when the group is idle.
+An append at which a witness restarts its log carries the configuration at its previous index. A
+full replica that needs discarded entries waits for a snapshot from another full replica, which
+happens only after its disk was lost or while members change. The scrub verifies the log of a
+witness, and a damaged one is quarantined and rebuilt like any replica.
 """
 
 from __future__ import annotations

@@ -14,6 +14,15 @@ too, and late frames are dropped by their session number.
 A link always starts with a session over gRPC. If the peer announces a peer port, the link opens a
 framed session in the background and then switches to it. A session is replaced only after its
 successor was accepted, so an unreachable port delays nothing (docs/design/consensus.md).
+
+Before a switch, the link holds its frames until the peer has read the rest of the old session, for
+at most DRAIN_S_MAX. The switch reaches consensus as PeerUp without a PeerDown, so the leader probes
+its followers again and no election timeout is shortened.
+
+If an acknowledgement on the peer port is overdue, the link switches back if gRPC responds.
+Otherwise the fault is not in the port, and it keeps the session. If a framed stream breaks or stays
+silent, consensus learns that the peer is down, and the link starts again with gRPC. A framed
+session is replaced after SESSION_AGE_S, so that the certificates are verified again.
 """
 
 from __future__ import annotations

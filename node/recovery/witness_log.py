@@ -3,6 +3,10 @@
 A leader and a witness form a majority, so the witness may hold acknowledged writes that the
 surviving full replica never received. Two logs that have the same term at an index are equal up to
 that index (Raft section 5.3), which makes it safe to join them there.
+
+If the logs cannot be joined, a forced recovery stops until the operator accepts the loss. It also
+stops if the witness's log is damaged, wherever its readable part ends, because the entries after
+the damage may have been acknowledged.
 """
 
 from __future__ import annotations

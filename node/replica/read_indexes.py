@@ -3,6 +3,11 @@
 A read index that was requested at time t covers everything committed before t (Raft thesis section
 6.4). Once it is applied, the reads that arrived before t are linearizable. Until the next one, the
 data is no older than the time elapsed since t. Only the node's own clock is used.
+
+An entry that the replica appended as the leader at time t proves the same age, once it is committed
+in the same term and applied. A BOUNDED read that finds the state too old requests a read index,
+which all waiting reads share. A read that finds the age above one second, or above half of its
+bound, requests one in the background without waiting for it.
 """
 
 from __future__ import annotations

@@ -5,6 +5,25 @@ is busy are processed together. A grpc.aio server accepts about one call per eve
 so any work done in every iteration adds to the latency of every call. The loop writes in program
 order without fsync. The disk thread only flushes, because writing holds the GIL and flushing does
 not. Without events, the next step runs at the time that the previous one has named.
+
+One step has this sequence:
+
+1. The host processes the writes that have become durable, and then the incoming messages and
+   proposals.
+2. It advances each group that received an event or whose timer expired. That runs elections,
+   advances the commit index and releases entries to be applied.
+3. Each leader sends its followers the entries that they lack, within a send window per follower.
+4. The loop writes log entries and effects. If no flush is in progress, the disk thread starts one,
+   which covers all earlier writes.
+5. Appends, and messages that depend on no pending write, are sent immediately. All other messages
+   are sent when their flush finishes.
+6. The loop applies committed entries for APPLY_SLICE_S, taking one entry from each shard in
+   rotation. The remaining entries wait for the next step. The effects of a large entry are computed
+   on a worker thread, and then written on the event loop (applier.py).
+
+Three kinds of event start no step of their own: the completion of a flush that only releases
+acknowledgements, the acknowledgement of an entry that is already committed, and a heartbeat or its
+acknowledgement.
 """
 
 from __future__ import annotations

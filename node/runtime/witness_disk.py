@@ -1,4 +1,8 @@
-"""Keeps the disk of a witness small, and rejects new mail before a long outage overfills it."""
+"""Keeps the disk of a witness small, and rejects new mail before a long outage overfills it.
+
+RocksDB would keep discarded bodies in its write-ahead log and blob files. A node that has only
+witnesses therefore compacts its store regularly while it discards entries.
+"""
 
 from __future__ import annotations
 

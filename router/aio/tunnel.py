@@ -3,6 +3,12 @@
 A tunnel is only an optimization. Until the server confirms that the tunnel is open, and after it
 has ended, calls are sent as ordinary RPCs. No call is therefore sent twice if a server does not
 support tunnels.
+
+A large request, or one that finds the tunnel full, is sent as an ordinary call too. A server that
+shuts down completes the calls that it has started and sends `closed`, so the client knows that the
+remaining calls were not executed. If the stream breaks, all its calls fail with an unknown outcome,
+and are retried with the same request ids. After a call has had no response at its deadline, the
+tunnel gets no more calls, and is cancelled when none is waiting on it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Random histories, in which clients, faults and recovery are all derived from one seed."""
+"""Random histories, in which clients, faults and recovery are all derived from one seed.
+
+The production code runs with a simulated clock, network and disks. Each history combines clients
+with power failures, paused nodes, slow disks, skewed clocks, leadership transfers, membership
+changes, and links that break, drop messages or reorder them. Half of its reads are LEASE reads,
+unless its clocks differ by more than leases allow. watch.py checks safety at every step, and
+properties.py checks the finished history. A failure is printed with its seed and with the fewest
+faults that reproduce it.
+
+`make sim WITNESS=1` adds witnesses (witnesses.py), whose logs must be empty at the end. `make sim
+BUCKET=1` runs the mail state machine, the mail handlers and cold storage on each node (cold/), so
+that elections and snapshots interrupt moves, repacks, recalls and deletions. The two can be
+combined.
+"""
 
 from __future__ import annotations
 

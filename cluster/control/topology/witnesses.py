@@ -4,6 +4,15 @@ A shard gets as many full replicas as there are hosts for them. If that is at le
 than the replication factor, it also gets one witness on another host. A witness therefore never
 takes the place of a full replica that could exist. These rules do not apply to the meta group,
 which is so small that a witness node holds a full replica of it.
+
+The control plane also keeps these rules, for which tests/sim/test_control_witnesses.py has
+scenarios and mutants:
+
+- The meta group rejects a move that leaves a witness beside one full replica, or adds a second
+  witness. The leader would reject its last step, and the move would block the shard's other moves.
+- A move starts only if two reachable full replicas will remain, and ends early if one of them is
+  lost. A shard has one move at a time, so a waiting move would prevent the replacement of the lost
+  replica.
 """
 
 from __future__ import annotations
