@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from google.protobuf import field_mask_pb2
 
 from mailraft.client import content
-from mailraft.client.failures import IntegrityError, LevelNotMetError
+from mailraft.client.failures import IntegrityError, LevelNotMetError, is_level_met
 from mailraft.client.ids import request_ids
 from mailraft.client.options import (
     Consistency,
@@ -426,7 +426,7 @@ def require_level_met(served: common_pb2.Served, result: Result) -> Result:
     """Return `result`, or raise LevelNotMetError with it if too few replicas confirmed the
     write.
     """
-    if served.level_met == common_pb2.LEVEL_MET_NO:
+    if not is_level_met(served):
         raise LevelNotMetError(result=result)
     return result
 

@@ -6,6 +6,7 @@ import re
 from typing import Any
 
 from mailraft.router.core.failures import make_commit_unknown
+from mailraft.v1 import common_pb2
 from mailraft.wire import errors
 
 # This maps request fields to the method parameters that have a different name.
@@ -37,6 +38,12 @@ class LevelNotMetError(errors.MailraftError):
     def __init__(self, message: str = "", *, result: Any = None) -> None:
         super().__init__(message)
         self.result = result
+
+
+def is_level_met(served: common_pb2.Served) -> bool:
+    """Return whether the response to a write confirms its acknowledgement level."""
+    # A leader that is deposed while it waits reports UNKNOWN, which guarantees only QUORUM.
+    return served.level_met not in (common_pb2.LEVEL_MET_NO, common_pb2.LEVEL_MET_UNKNOWN)
 
 
 def to_call_error(

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from mailraft.client import content
-from mailraft.client.failures import IntegrityError, LevelNotMetError, to_call_error
+from mailraft.client.failures import IntegrityError, LevelNotMetError, is_level_met, to_call_error
 from mailraft.client.options import MailboxRole
 from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2, search_pb2
 from mailraft.wire import errors
@@ -73,7 +73,7 @@ class RecipientReceipt:
         """False if the delivery is committed but fewer replicas confirmed it than `ack`
         requested.
         """
-        return self.served.level_met != common_pb2.LEVEL_MET_NO
+        return is_level_met(self.served)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ class Receipt:
             if each.error is not None:
                 raise each.error
         for each in self.recipients:
-            if each.served.level_met == common_pb2.LEVEL_MET_NO:
+            if not each.level_met:
                 raise LevelNotMetError(result=self)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from mailraft.client import calls, session_updates
 from mailraft.client.content import BodyCompression
-from mailraft.client.failures import LevelNotMetError, to_call_error
+from mailraft.client.failures import LevelNotMetError, is_level_met, to_call_error
 from mailraft.client.ids import derive_step_id
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
@@ -206,7 +206,7 @@ class ClientBase:
                 response = self._call(request, since, args)
             except errors.MailraftError as error:
                 raise to_call_error(error, first_id, partly_applied=number > 0) from None
-            level_not_met = level_not_met or response.served.level_met == common_pb2.LEVEL_MET_NO
+            level_not_met = level_not_met or not is_level_met(response.served)
             if merged is None and not response.HasField(
                 "remaining"
             ):  # Most calls need only one step.

@@ -143,13 +143,15 @@ async def test_an_unknown_commit_is_retried_under_its_request_id(
     assert first.request_id == second.request_id
 
 
+@pytest.mark.parametrize("level_met", [common_pb2.LEVEL_MET_NO, common_pb2.LEVEL_MET_UNKNOWN])
 async def test_a_level_that_is_not_met_is_raised_with_the_result(
-    mail: AsyncClient, store: FakeStore
+    mail: AsyncClient, store: FakeStore, level_met: common_pb2.LevelMet.ValueType
 ) -> None:
     """LevelNotMetError carries the result of the write, which has been applied."""
-    store.level_met = common_pb2.LEVEL_MET_NO
+    store.level_met = level_met
     with pytest.raises(LevelNotMetError) as raised:
         await mail.deliver(MESSAGE, to=["alice"], ack=Ack.ALL)
+    assert not raised.value.result.recipients[0].level_met
     assert raised.value.result.recipients[0].message_id in store.accounts["alice"].messages
     with pytest.raises(LevelNotMetError) as raised:
         await mail.create_mailbox("alice", "Work", ack=Ack.REPLICAS, replicas=3)
