@@ -29,6 +29,7 @@ PACKAGES = {
     "mailraft.accounts": "accounts",
     "mailraft.migrate": "migrate",
     "mailraft.gateway": "gateway",
+    "mailraft.web": "web",
     "mailraft.cluster": "cluster",
 }
 OUTSIDE = ("tests", "bench", "tools", "examples")
