@@ -163,6 +163,7 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
         "accounts/retry": "import mailraft.gateway",
         "migrate/files": "import mailraft.cluster",
         "gateway/pop3/listing": "import mailraft.gateway.imap",
+        "web/records/store": "import mailraft.web.core",
         "cluster/backup/create": "import mailraft.cluster.ops",
         "node/consensus/group": "import asyncio",
         "node/mailstore/messages": "from time import monotonic as m",
@@ -170,7 +171,7 @@ def test_import_linter_reports_violations(tmp_path: Path) -> None:
     }
     layers = [
         f"mailraft.{package}.{each.stem}"
-        for package in ("node", "gateway", "cluster")
+        for package in ("node", "gateway", "web", "cluster")
         for each in (ROOT / package).glob("[a-z]*")
         if each.suffix == ".py" or (each / "__init__.py").exists()
     ]
