@@ -22,7 +22,7 @@ from mailraft.wire import errors
 QUEUE_COMMANDS_MAX = 8_192
 QUEUE_BYTES_MAX = 64 * 1024 * 1024
 # One entry batches the commands that arrive during one flush, up to these limits (see
-# docs/design/consensus.md).
+# node/runtime/loop.py).
 ENTRY_COMMANDS_MAX = 256
 ENTRY_BYTES_MAX = 4 * 1024 * 1024
 ENTRY_MESSAGES_MAX = 256  # A single larger command gets an entry of its own.
