@@ -2,6 +2,9 @@
 
 Only the change log and the current list are needed, so any replica can answer. Every row that may
 have changed is removed, and is added again if it is in the list now.
+
+`upToId` is not offered, because it applies only to lists without a mailbox or any other mutable
+condition. An order that a new parser has changed is not reported.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A copied text is used only for a message that has the same number and hash on the follower. The
 follower parses whatever the leader cannot supply, so copying affects only the cost of its index.
+
+Copying costs about a sixth as much as parsing. A follower does not wait for a leader that is
+unreachable, older, further behind or not indexing, or while the account is being searched.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Serializes the IMAP summaries of messages, and reads them from the index."""
+"""Serializes the IMAP summaries of messages, and reads them from the index.
+
+A summary is formatted by the code that gateways use, and is served only if the hash of the message
+matches. The node or the gateway derives a missing summary on demand.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ The work runs on the node's search thread in short steps, between which other se
 cancelled search ends. Each step is one read transaction. If text has been removed from the account
 since the first step, the lookup decides nothing more, because the search may still see those
 messages in its older view of the replica.
+
+If few chunks can match, the search reads only the records of their hits. Otherwise it scans the
+mailbox, and the index excludes messages. Page tokens are the same either way, so any replica can
+continue a search.
 """
 
 from __future__ import annotations
