@@ -26,7 +26,8 @@ from tidy import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
-GUIDE = (ROOT / "docs/mail-server.md").read_text("utf-8")
+GUIDE_PAGES = ("docs/mail-server.md", "docs/upgrade.md")
+GUIDE = "\n".join((ROOT / page).read_text("utf-8") for page in GUIDE_PAGES)
 FIRST_HOSTS = ("mail1", "mail2", "mail3")
 ADDRESSES = {f"mail{n}": f"10.0.0.{n}" for n in range(1, 5)} | {"workstation": "10.0.0.9"}
 CERTIFICATES = "/etc/letsencrypt/live/mail.example.org"
@@ -385,7 +386,7 @@ def test_upgrade(site: Site) -> None:
     """After the guide's upgrade, every process runs the new release and has the old mail."""
     site.checkout = "mailraft-new"
     site.copy_checkout(NEW_VERSION)
-    site.follow("### Upgrade")
+    site.follow("## Upgrade with bundles")
     for host in FIRST_HOSTS:
         programs = [program for _, program in site.list_processes(host).values()]
         assert len(programs) == 3
