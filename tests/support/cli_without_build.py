@@ -23,6 +23,6 @@ def write_empty_wheels(_work: Path, extras: Sequence[str], wheels: Path) -> None
 if __name__ == "__main__":
     with (
         mock.patch.object(program, "_build_wheels", write_empty_wheels),
-        mock.patch.object(program, "_iter_source_files", lambda _: [Path("pyproject.toml")]),
+        mock.patch.object(program, "_iter_source_files", return_value=[Path("pyproject.toml")]),
     ):
         app()
