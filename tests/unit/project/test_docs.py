@@ -68,7 +68,8 @@ def test_every_command_and_exit_status_is_on_its_page() -> None:
 @pytest.mark.parametrize("kind", [NodeSettings, RouterSettings])
 def test_every_setting_is_on_its_page(kind: type[NodeSettings | RouterSettings]) -> None:
     """The configuration reference has each setting's type, default, variable and description."""
-    page = gen_docs.render_configuration_page()
+    # The last section has the listen_address of a web process, which has another default.
+    page = gen_docs.render_configuration_page().partition("\n## Web process\n")[0]
     for name in kind.model_fields:
         row = rf"^\| `{name}` \| [^|]+ \| [^|]+ \| `MAILRAFT_{name.upper()}` \| \S.{{10,}} \|$"
         assert len(re.findall(row, page, re.MULTILINE)) == 1, name
