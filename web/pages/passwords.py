@@ -7,7 +7,8 @@ from typing import Final
 from aiohttp import web
 
 from mailraft.accounts.administration import passwords
-from mailraft.gateway.auth.logins import STORE, AuthenticationError
+from mailraft.gateway.auth.logins import AuthenticationError
+from mailraft.gateway.auth.store import STORE
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import convert_error
 from mailraft.web.core.routes import RouteAccess, WebRoutes

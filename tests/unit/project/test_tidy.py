@@ -98,12 +98,10 @@ def test_violation_is_reported(check: Check, name: str, text: str, instead: str)
         ("Cursor", "mailraft.gateway.other", True),
         ("_Cursor", "mailraft.gateway.other", False),
         ("Cursor", "tests.support.other", False),
-        ("Store", "mailraft.sieve.actions", False),
-        ("Store", "mailraft.gateway.other", True),
     ],
 )
 def test_a_class_name_has_one_meaning(name: str, other_module: str, is_reported: bool) -> None:
-    """A second public class of a name is reported, unless that pair is a known exception."""
+    """A second public class of a name in the product is reported."""
     modules = [build_module(each, f"class {name}: ...") for each in (STORE, other_module)]
     assert bool(list(tidy.find_ambiguous_classes(modules))) == is_reported
 

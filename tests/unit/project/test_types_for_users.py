@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 PACKAGES = (
     *("accounts", "client", "cluster", "common", "gateway", "migrate", "mime", "node"),
-    *("objects", "passwords", "proto", "router", "sieve", "wire"),
+    *("objects", "passwords", "proto", "router", "sieve", "web", "wire"),
 )
 PROGRAM = """
 from mailraft.client import Ack, AsyncClient
