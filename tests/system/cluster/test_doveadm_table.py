@@ -25,7 +25,7 @@ class Table:
     def __init__(self) -> None:
         section = PAGE.read_text("utf-8").split("## Coming from doveadm")[1].split("\n## ")[0]
         rows = re.findall(r"^\| `(.+?)` \| `(.+?)` \|", section, re.MULTILINE)
-        assert len(rows) == 20
+        assert len(rows) == 21
         self.remaining: Iterator[tuple[str, str]] = iter(rows)
 
     def run_text(self, doveadm: str, options: str = "") -> bytes:
@@ -117,6 +117,9 @@ def _check_mail(table: Table, imap: imaplib.IMAP4) -> None:
     assert search(imap, "INBOX", "SEEN") == [b"1"]
     table.run("move")
     assert (search(imap, "INBOX"), search(imap, "Projects")) == ([], [b"1"])
+    invoke("account create bob")
+    table.run("acl set")
+    assert re.search(rb'"?bob"? "?lr\b', imap.getacl("Projects")[1][0])
     assert table.run("index")["rebuilding"]
     assert search(imap, "Projects", "BODY pay") == [b"1"]
     table.run("backup")
