@@ -1,7 +1,10 @@
 """The handlers of SessionService, which relay an operator's queries to the gateways.
 
 The state of a relay is only in memory. Gateways register with several relays, so the loss of one
-loses nothing (docs/design/access.md).
+loses nothing, and they register again with a restarted one (docs/design/access.md). A gateway that
+disappears without unregistering or being replaced is still reported for a while, so that an
+incomplete result differs from an empty one. Gateway ids are random and only operators can list
+them, so a compromised gateway cannot answer for another one.
 """
 
 from __future__ import annotations
