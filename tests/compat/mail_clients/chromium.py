@@ -38,13 +38,13 @@ class Chromium:
         self.page.context.clear_cookies()
 
     def click(self, selector):
-        self._frame.locator(selector).first.click()
+        self._find(selector).click()
 
     def select(self, selector, value):
-        self._frame.locator(selector).select_option(value)
+        self._find(selector).select_option(value)
 
     def type(self, selector, text):
-        self._frame.locator(selector).first.fill(text)
+        self._find(selector).fill(text)
 
     def wait_for_text(self, selector, text):
         """Wait until an element shows a text, and return all of its text."""
@@ -58,6 +58,12 @@ class Chromium:
         self._frame = self.page.frame_locator(selector)
         yield
         self._frame = self.page
+
+    def _find(self, selector):
+        # An element is visible before the scripts of its page are ready to handle its events.
+        element = self._frame.locator(selector).first
+        element.element_handle().owner_frame().wait_for_load_state()
+        return element
 
 
 @contextmanager
