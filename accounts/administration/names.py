@@ -81,7 +81,8 @@ async def reserve_name(
             kind = "an account" if existing.is_account else "an alias"
             raise NameInUseError(f"{name} already exists as {kind}", _get_field(is_alias))
         if limit is not None and await search.count_names(context.client, kinds, counted) >= limit:
-            noun = "aliases" if is_alias else "accounts"
+            one, several = ("alias", "aliases") if is_alias else ("account", "accounts")
+            noun = one if limit == 1 else several
             raise AuthorityLimitError(f"your domains have reached their limit of {limit} {noun}")
         displaced = await _find_displaced(context, MailAddress.parse(name))
         for each in displaced:

@@ -93,6 +93,7 @@ class AuthenticatedUser(NamedTuple):
     store that was used, and is None if another back end or a master user's credentials were used.
     `master` is the master user who has logged in as this user, if any. With `is_delegated`, it is
     instead an ordinary user, who may do only what this account has granted.
+    `previous_login_ms` is the last login that the store had recorded before this one.
     """
 
     account_id: str
@@ -101,6 +102,7 @@ class AuthenticatedUser(NamedTuple):
     password_name: str | None = None
     master: AuthenticatedUser | None = None
     is_delegated: bool = False
+    previous_login_ms: int = 0
 
     @property
     def delegate(self) -> AuthenticatedUser | None:
@@ -373,7 +375,12 @@ class LoginManager:
         """Return the identity of an account that a login uses, whichever back end verified it."""
         if account.disabled:
             raise AccountDisabledError
-        return AuthenticatedUser(account.account_id, account.incarnation, account.highest_modseq)
+        return AuthenticatedUser(
+            account.account_id,
+            account.incarnation,
+            account.highest_modseq,
+            previous_login_ms=account.last_login_time_ms,
+        )
 
     async def _find_login_account(self, name: str, peer: str) -> account_pb2.Account | None:
         """Return the existing account against whose passwords a login name is checked."""

@@ -38,6 +38,9 @@ async def show_overview(context: WebContext) -> web.Response:
     account = await context.client.get_account(
         context.caller.account_id, consistency=Consistency.LEASE
     )
+    assert context.session is not None
+    # The store's time is usually that of this very session, which tells the user nothing.
+    account.last_login_time_ms = context.session.login.previous_login_ms
     mailboxes = await context.client.list_mailboxes(account.account_id)
     paths = build_paths(mailboxes)
     largest = heapq.nlargest(LISTED_MAILBOXES_MAX, mailboxes, key=lambda each: each.size_bytes)

@@ -35,6 +35,7 @@ class SessionLogin:
     login_name: str = ""
     external_password: str = field(default="", repr=False)
     is_link: bool = False
+    previous_login_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,6 +151,15 @@ async def test_device_passwords_of_a_directory_need_a_setting(site, is_enabled):
         assert (revoked.status == 303) == is_enabled
 
 
+async def test_the_overview_shows_the_login_before_this_one(site):
+    """The user's own login to the pages does not hide an earlier one."""
+    await site.add_user(name := "returning@example.org")
+    await site.store.record_login(name, time_ms=1_600_000_000_000)
+    user = await site.log_in(name)
+    await site.store.record_login(name)
+    assert "2020" in find(r"(?s)Last login(.+?)</p>", (await user.get("/account/overview")).text)
+
+
 async def test_a_master_user_cannot_be_taken_over(site):
     """The password of a master user opens every account, also those of other domains."""
     await site.add_user(existing := "support@masters.example")
