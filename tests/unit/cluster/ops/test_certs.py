@@ -36,7 +36,7 @@ def test_a_cluster_gets_an_authority_and_its_certificates(tmp_path: Path) -> Non
         (common,) = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         assert (unit.value, common.value) == (role.value, name)
         uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        is_server = role in (Role.NODE, Role.ROUTER, Role.GATEWAY)
+        is_server = role in (Role.NODE, Role.ROUTER, Role.GATEWAY, Role.WEB)
         assert (ExtendedKeyUsageOID.SERVER_AUTH in uses) is is_server
     (info,) = (each for each in authority.inspect(tmp_path) if each.name == "node-1")
     assert set(info.hosts) >= {"localhost", "127.0.0.1", "::1", "mailraft", "mail.example.org"}

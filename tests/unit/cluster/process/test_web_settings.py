@@ -39,7 +39,7 @@ def certs(tmp_path: Path) -> Path:
         ({"web_key_file": "missing"}, "bad setting web_key_file"),
         ({"certificate": "admin"}, "does not have the role web"),
         ({"login_backends": ["ldap"]}, "bad setting ldap"),
-        ({"master_users": ["root"]}, "unknown setting"),
+        ({"master_user_separator": "%"}, "unknown setting"),
     ],
 )
 def test_config_check(certs: Path, values: dict[str, object], expected: str) -> None:
