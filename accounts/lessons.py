@@ -1,8 +1,8 @@
 """The stored form of an account's pending lessons.
 
 A lesson is the document `learning/lessons/BLOB_ID`, whose content is "spam" or "ham". All copies of
-a message share the blob id, so a later lesson replaces an earlier one. The blob of an expunged
-message stays readable for as long as the message can be undeleted.
+a message share the blob id, so a later lesson replaces an earlier one, also if a client moves with
+COPY and EXPUNGE. The blob of an expunged message stays readable while the message can be undeleted.
 
 An account with lessons has exactly one queue entry, so one gateway at a time posts them. Every
 write of lessons also rewrites `learning/version`. The entry is removed only on the condition that

@@ -1,4 +1,9 @@
-"""The state of one run of Sieve scripts, which the compiled commands and tests share."""
+"""The state of one run of Sieve scripts, which the compiled commands and tests share.
+
+Work is counted in steps before it is done, and the CPU clock is read at regular intervals of steps,
+also between the keys of one test. An operation that may be slow is announced first, so that the
+caller can leave its event loop.
+"""
 
 from __future__ import annotations
 
