@@ -42,7 +42,7 @@ def test_up_serves_the_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
             assert response.url.endswith("/admin/status")
             assert b"n1" in response.read()
         assert up["web"] in invoke("admin link").stdout
-        with pytest.raises(SettingsError, match="--key-file"):  # This is another cluster.
+        with pytest.raises(SettingsError, match="is unknown"):  # This is another cluster.
             read_web_key(ClusterConnection("127.0.0.1:1", None, "admin"))
         key = tmp_path / ".mailraft/certs/web.secret"
         key.chmod(0o644)
