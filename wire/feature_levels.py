@@ -4,6 +4,19 @@ Each level stands for additions that a release makes to log commands, stored rec
 map. A level is enabled after all nodes run a release that supports it. Until then, no node proposes
 a command that needs the level, so a downgrade to the previous release remains possible. See
 docs/upgrade.md and docs/design/cluster.md.
+
+A node handles unknown data from a newer release as follows:
+
+- A command in the Raft log: the node stops the affected replica.
+- A field in a known command or stored record: the node preserves the field's bytes but ignores the
+  field, so its replica would diverge from newer replicas.
+- A field in a map file, or a setting in a configuration file: the node rejects the file.
+- A field in a cluster map, handshake, replication frame or status report received over the network:
+  the node ignores the field.
+- An RPC between nodes: the node returns UNIMPLEMENTED, and the caller continues without that RPC.
+- A page token in a new format: the node returns BAD_PAGE_TOKEN, so a new token format requires a
+  feature level.
+- A stored record with an unknown key: the node leaves the record unchanged.
 """
 
 from __future__ import annotations

@@ -2,6 +2,49 @@
 
 A job is needed only to begin and to commit a split. All other steps follow from the parent's
 replicated state, so they are also taken if a forced recovery has lost the job or the commit.
+
+The controller, the nodes and the backup tools together keep a split safe with these rules:
+
+- Commands and reads check the slots in the replicated state, and fail with STALE_ROUTE. Failure
+  prevented: A stale map stores mail on the wrong side, or bounces it after pruning.
+- A read of an account checks its slot again when it ends, whatever its outcome. Failure prevented:
+  Pruning during a wait looks like a missing account or a corrupt body.
+- From the beginning of a split, a write to the child's slots is not acknowledged at ACCEPTED.
+  Failure prevented: It follows the commit in the log, and is rejected after its acknowledgement.
+- A parent lists only for a caller with a current map. Its descendants follow it in the order of
+  their slots. Failure prevented: A listing omits the child, or repeats its accounts.
+- A WatchShard cursor records its slots, and never advances past a split. Failure prevented: An
+  indexer silently loses the child's changes.
+- The scan and the completion of a round of name pointers state the slots that they expect. Failure
+  prevented: The round misses the child's names, and mail to their other spellings bounces.
+- The commit runs after all other commands of its entry. Failure prevented: A command that was meant
+  for the parent alone also changes the child.
+- The commit names each fork by a random token, and no other fork becomes a replica. Failure
+  prevented: A node that lost its disk replays the split, and votes a second time in a term of the
+  child.
+- A full voter of the child that has no fork starts as lost, and rejoins. Failure prevented: Empty
+  replicas elect a leader that lacks all earlier mail.
+- The map does not create a replica for which a fork is waiting. Failure prevented: A node that
+  learns of the map first discards its copy.
+- From the beginning of a split until pruning, the parent keeps its log. Failure prevented: A
+  follower skips the commit with a snapshot. With a witness or one lost disk, the child then has a
+  single copy.
+- The parent prunes only after every full voter of the child has its data. Failure prevented: The
+  last copy of the child's mail is deleted.
+- A job that may have sent its commit ends as cancelled only after the parent has applied the
+  cancellation. Failure prevented: A split is reported as cancelled, but happens.
+- The controller records, finishes and cancels splits from the reported state, even without a job.
+  Failure prevented: A forced recovery of the meta group leaves slots without a shard.
+- Each forced recovery of the meta group starts a new block of 100,000 shard numbers. Failure
+  prevented: Two shards have the same number.
+- After a forced recovery, the leader repeats a commit that the map records. Failure prevented: Two
+  shards own the same slots.
+- A backup that reads a parent after the commit also reads the child. Nodes refuse tools that would
+  not. Failure prevented: The backup lacks the child's accounts.
+- The log archive receives a commit only together with the child's origin and position. Failure
+  prevented: The archive is reported as complete without the child's mail.
+- A restore uses only the slots that both the backup's map and the replayed state give to a shard.
+  Failure prevented: Foreign rows revive a deleted account or alias.
 """
 
 from __future__ import annotations

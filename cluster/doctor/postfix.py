@@ -232,7 +232,7 @@ class _PostfixChecks:
             yield Finding.failed(
                 "submission",
                 "master.cf has no submission service, so users cannot send mail",
-                "install this host's bundle again, or add the service (docs/mail-server.md)",
+                "install this host's bundle again, or add the service (docs/install-by-hand.md)",
             )
         for service in services:
             values, subject = service.parameters, f"service {service.name}"

@@ -6,6 +6,26 @@ not. A leader that sees an unknown marker deletes nothing, and responds with a n
 stops the other cluster too. Each new leader makes a claim, and waits for such a response before it
 deletes anything (docs/design/buckets.md). A claim covers the slots of its shard, so the two sides
 of a split ignore each other's claims, but not those of a copy.
+
+These rules detect every running copy without false alarms:
+
+- A claim is committed before its marker is written, and markers are compared with a state that is
+  newer than the listing. Failure prevented: A restart, a failover or a moved replica looks like a
+  copy.
+- The state keeps the last 32 claims, and all whose markers were listed. Failure prevented: A late
+  write of a deposed leader, or a long outage of the bucket, looks like a copy.
+- Each leader lists the markers every 10 seconds, and responds to an unknown one with a new claim.
+  Failure prevented: The copy knows the original's last claim, and considers itself alone.
+- A new leader makes a claim, and deletes nothing for 30 seconds. Neither period is a setting.
+  Failure prevented: A copy with a short grace period deletes before the original has responded.
+- A claim is renewed every hour, and twice per grace period while there are dead packs. Failure
+  prevented: A copy of an older state deletes while the original is down. A clone of running
+  machines has no new leader.
+- After a forced recovery or `cold claim`, a leader removes the unknown markers and waits again. A
+  leader whose marker is missing makes a new claim. Failure prevented: Claims in the lost entries
+  look like a copy. A cluster that is still running loses its protection.
+- A detaching shard keeps its claim until it has recalled every body, and then takes a new
+  directory. Failure prevented: The original deletes a pack that the copy has yet to read.
 """
 
 from __future__ import annotations

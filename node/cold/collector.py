@@ -3,6 +3,12 @@
 An object is deleted only if the applied state records the death of its pack. Death is committed and
 final, so the deletion is safe however stale the state is, even on a deposed leader. An object that
 the state does not know is never deleted here (docs/design/buckets.md).
+
+A pack is registered before it is uploaded. If its leader disappears, the next one seals it, and it
+dies. The upload may still complete after the deletion, so such a pack leaves a permanent row of 20
+bytes, and a daily sweep deletes the objects that have one. A pack that was read back leaves no row.
+If a duplicate of its upload were delayed beyond the grace period, it would remain as an unknown
+pack.
 """
 
 from __future__ import annotations

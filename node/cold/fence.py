@@ -4,6 +4,24 @@ After a forced recovery, the lost majority may still run. It would repack bodies
 that the recovered shard needs. The recovered shard therefore writes a marker, and no history
 deletes anything while it sees a marker that is neither its own nor that of a predecessor. The
 markers of the other side of a split do not count. All functions block and raise BucketError.
+
+These rules protect the packs that a forced recovery needs:
+
+- No pack is deleted until every full voter has its death on disk. Failure prevented: The survivor
+  still needs the pack. A deposed leader could even apply an uncommitted move to it, and drop its
+  local copies.
+- A pack without a record is deleted only at an operator's request. Failure prevented: The lost
+  history repacked bodies and deleted the source, so an unknown pack holds the only copy.
+- A pack that was open at the recovery becomes an unknown pack instead of being deleted. Failure
+  prevented: The same, if the survivor had seen only the registration of the new pack.
+- Each pack contains a table of its bodies. Failure prevented: The bodies in an unknown pack cannot
+  be identified.
+- The new history writes a marker with a random ID, and reads it back. A history deletes nothing
+  while it sees a marker that is neither its own nor a predecessor's. Failure prevented: The lost
+  majority still runs, repacks, and deletes what the new history needs. Two recoveries of one shard
+  stop each other.
+- The packs to delete are chosen before the markers are read. Failure prevented: A pack that died
+  after the recovery is deleted on the strength of an earlier check.
 """
 
 from __future__ import annotations

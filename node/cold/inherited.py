@@ -4,6 +4,21 @@ The name of a pack states the slots that its shard had when it was registered. T
 those slots now release the pack in ascending order of slots, each when it would otherwise delete
 it. A release is a marker next to the pack, and the last shard deletes the pack instead. A parent
 thus precedes its child, which can be recovered from it until the split has finished.
+
+These rules keep the packs safe across a split:
+
+- A shard releases or deletes a pack only after all lower slots in its name have released it. Open,
+  abandoned and unknown packs are no exception. Failure prevented: Another descendant needs the
+  pack, or a suspended leader still locates bodies in it.
+- While committed, the parent neither registers nor releases a pack. Failure prevented: A child that
+  is recovered from its parent lacks packs.
+- A shard does no cold work while it has slots that the map gives to its child. Failure prevented: A
+  forced parent that has lost the commit deletes the child's packs, or fences it.
+- An unknown claim or fence counts only if its slots overlap those of the shard. Failure prevented:
+  The sides stop each other. A copy of the cluster always overlaps, however it was split.
+- A needed pack that the shard's lost history has released counts as lost, and is salvaged. Failure
+  prevented: `unsafe drop-packs` removes the other copy of its bodies, and another side then deletes
+  the pack.
 """
 
 from __future__ import annotations

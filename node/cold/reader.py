@@ -2,6 +2,12 @@
 
 The unit of the cache is the decrypted segment. Messages that arrived together share segments, so a
 client that downloads a mailbox needs far fewer requests than it has messages.
+
+A node reads a body with one range request, or one for each MiB of an uploaded message. When a
+mailbox is downloaded, small bodies that are close together in a pack share one request. The node
+caches the surrounding 64 KiB segments (`cold_cache_bytes`), which hold the mail that arrived at
+about the same time. At most 16 requests run at once and 256 are pending. A client that needs the
+bucket repeats its read outside its batch, so a slow bucket does not delay recent mail.
 """
 
 from __future__ import annotations

@@ -2,6 +2,25 @@
 
 A backup first writes a placeholder under the name of its manifest. Until the manifest replaces it,
 the placeholder protects the backup's chunks from a prune, whether or not the lease has expired.
+
+These rules keep a backup safe from a concurrent prune:
+
+- A backup first writes a placeholder under its manifest's name. A prune keeps the parent and the
+  chunks of every placeholder. Failure prevented: A prune deletes what a suspended backup has
+  uploaded or reuses.
+- A backup renews the lease after it has written the placeholder. The renewal fails if another
+  process has held the lease. Failure prevented: The parent was pruned before the placeholder
+  existed.
+- The manifest replaces the placeholder by a conditional write. So does a prune that cancels a
+  placeholder after seven days, and only one of them can succeed. Failure prevented: A backup
+  completes after its chunks were deleted.
+- A prune renews the lease after it has planned its deletions. Failure prevented: The plan includes
+  the chunks of a backup that began in the meantime.
+- A chunk has a random name that is never used again. A backup reuses only the chunks of its parent,
+  the newest backup, which every prune keeps. Failure prevented: A delayed deletion removes a chunk
+  that a later backup has reused.
+- Each holder of the lease makes two conditional writes that must fail. Failure prevented: The
+  server ignores the conditions.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ def _lock(host: Host) -> Iterator[None]:
     if not host.path("/run/systemd/system").is_dir() or host.read("/etc/debian_version") is None:
         raise RefusedError(
             "a bundle needs Debian with a running systemd",
-            "docs/mail-server.md describes an installation by hand",
+            "docs/install-by-hand.md describes an installation by hand",
         )
     with host.path(_LOCK_FILE).open("w") as file:
         try:

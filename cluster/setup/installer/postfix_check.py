@@ -2,6 +2,9 @@
 
 `postfix check` is not enough. Each daemon parses its own parameters when it starts, and a daemon
 that rejects one exits while master(8) keeps running and accepting connections.
+
+The installer starts a private instance with a copy of `main.cf` and `master.cf`, an empty queue and
+no network ports.
 """
 
 from __future__ import annotations

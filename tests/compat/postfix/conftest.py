@@ -1,4 +1,4 @@
-"""Fixtures that run Postfix in front of a gateway, with the settings from docs/mail-server.md."""
+"""Fixtures that run Postfix in front of a gateway, configured as in docs/install-by-hand.md."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from mailraft.client import AsyncClient
 from mailraft.gateway.auth.logins import LoginOptions
 from mailraft.gateway.server import Gateway, GatewayOptions
 
-GUIDE = Path(__file__).parents[3] / "docs" / "mail-server.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "install-by-hand.md"
 DOMAINS = ("example.org", "example.net", "xn--bcher-kva.example", "bücher.example")
 DOCUMENTED_PORTS = {
     "lmtp": 2424,
@@ -30,7 +30,7 @@ DOCUMENTED_PORTS = {
 
 
 def read_documented_settings(addresses: dict[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the main.cf settings and submission overrides of docs/mail-server.md, except for
+    """Return the main.cf settings and submission overrides of docs/install-by-hand.md, except for
     TLS.
     """
     text = GUIDE.read_text().replace("\\\n", " ")

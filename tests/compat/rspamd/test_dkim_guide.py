@@ -69,7 +69,7 @@ def run_rspamd(directory: Path) -> Iterator[None]:
 
 @asynccontextmanager
 async def run_mail_server(store: AsyncClient) -> AsyncIterator[Postfix]:
-    """Run the Postfix of docs/mail-server.md and a gateway, with the guide's third step."""
+    """Run the Postfix of docs/install-by-hand.md and a gateway, with the guide's third step."""
     listeners = {name: f"127.0.0.1:{port}" for name, port in DOCUMENTED_PORTS.items()}
     main, submission = read_documented_settings(listeners)
     main |= read_settings("postfix")

@@ -1,6 +1,12 @@
 """Follows docs/mail-server.md on Debian machines that run under systemd-nspawn.
 
 The tests are the stages of one trial, and each continues from the state that the previous one left.
+
+`make hosts` runs the commands of the guide on Debian 12 containers, each with its own network
+namespace and systemd (systemd-nspawn). It also kills a host, interrupts an installation, and
+installs on all hosts at once. The test uses a self-issued TLS certificate, `/etc/hosts` instead of
+the DNS, and local copies of the Debian and PyPI packages. It calls the certbot hook, but not
+certbot itself.
 """
 
 from __future__ import annotations

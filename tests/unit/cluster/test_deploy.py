@@ -89,13 +89,13 @@ def test_the_unit_is_hardened(unit: Path, tmp_path: Path) -> None:
 
 @UNITS
 def test_the_unit_runs_our_command(unit: Path) -> None:
-    """Each unit runs a valid mailraft command with the paths that operations.md documents."""
+    """Each unit runs a valid mailraft command with the paths that install-by-hand.md documents."""
     program, name, *arguments = shlex.split(_read_service_section(unit)["ExecStart"])
     (command,) = (each for path, each, _ in gen_docs.list_commands() if path == f"mailraft {name}")
     config = command.make_context(name, arguments).params["config"]
-    operations = (ROOT / "docs/operations.md").read_text("utf-8")
-    assert str(config).replace("%i", "1") in operations
-    assert str(Path(program).parents[1]) in operations
+    guide = (ROOT / "docs/install-by-hand.md").read_text("utf-8")
+    assert str(config).replace("%i", "1") in guide
+    assert str(Path(program).parents[1]) in guide
 
 
 @UNITS

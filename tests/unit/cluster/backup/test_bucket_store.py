@@ -146,7 +146,7 @@ def publish_unconditionally(self: BucketStore, name: str, data: bytes) -> None:
 def test_each_safety_rule_is_needed(
     race: str, attribute: str, mutant: object, shard: BackedUpShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The races above lose chunks if any one rule of docs/design/buckets.md is removed."""
+    """The races above lose chunks if any one rule of stores/bucket.py is removed."""
     monkeypatch.setattr(BucketStore, attribute, mutant)
     assert any(missing for _, _, missing in run_race(race, shard, monkeypatch))
 

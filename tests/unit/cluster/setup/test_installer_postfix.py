@@ -179,7 +179,7 @@ def test_a_greeting_is_required(host: SimulatedHost, tmp_path: Path, port: int) 
 
 def test_the_guide_lists_the_settings_of_a_bundle() -> None:
     """The commands for a setup by hand, which tests/compat/postfix runs, equal a bundle."""
-    text = (ROOT / "docs/mail-server.md").read_text("utf-8").replace("\\\n", " ")
+    text = (ROOT / "docs/install-by-hand.md").read_text("utf-8").replace("\\\n", " ")
     words = shlex.split(" ".join(re.findall(r"^    postconf (.*)", text, re.MULTILINE)))
     documented = dict(each.split("=", 1) for each in words if "=" in each)
     ports = {"lmtp": 2424, "maps": 2425, "sasl": 2426, "policy": 2427}
