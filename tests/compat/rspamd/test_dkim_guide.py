@@ -1,4 +1,8 @@
-"""Applies the DKIM section of docs/dns.md to the stock configuration of rspamd, behind Postfix."""
+"""Applies the DKIM section of docs/dns.md to the stock configuration of rspamd, behind Postfix.
+
+The tests run in a network namespace, cover each row of the section's table, and verify the
+signatures with the key that nsd serves.
+"""
 
 from __future__ import annotations
 
