@@ -1,4 +1,8 @@
-"""Takes a backup, reading each shard at one applied index, preferably from a follower."""
+"""Takes a backup, reading each shard at one applied index, preferably from a follower.
+
+During a split, the backup has each account once, in the shard that owned it when it was read. The
+new shard reuses the bodies that were backed up for its parent.
+"""
 
 from __future__ import annotations
 

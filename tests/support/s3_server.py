@@ -1,4 +1,8 @@
-"""A small S3 server on loopback, to which a test gives the peculiarities of a real provider."""
+"""A small S3 server on loopback, to which a test gives the peculiarities of a real provider.
+
+Examples are the checksum header that Object Lock requires, the status 501 for conditional writes, a
+proxy's 404, and the empty objects that a console creates for folders.
+"""
 
 from __future__ import annotations
 
