@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from unittest import mock
 
-from mailraft.cluster.cli import app
+from mailraft.cluster.cli import main
 from mailraft.cluster.setup import program
 
 
@@ -25,4 +25,4 @@ if __name__ == "__main__":
         mock.patch.object(program, "_build_wheels", write_empty_wheels),
         mock.patch.object(program, "_iter_source_files", return_value=[Path("pyproject.toml")]),
     ):
-        app()
+        main()

@@ -18,7 +18,7 @@ from mailraft.cluster.setup.installer.command import _build_parser
 from mailraft.cluster.setup.installer.manifest import Service
 from mailraft.cluster.setup.installer.services import QUORUM_MODULE
 from setup_runs import LoopbackHost
-from simulated_host import SimulatedHost, install
+from simulated_host import GATEWAY, SimulatedHost, install
 
 STORE = "/srv/backup"
 
@@ -31,6 +31,7 @@ class BundleHost(LoopbackHost):
         self.variables: dict[str, str] = {}
         self.locate("/root").mkdir(parents=True)
         self._services: dict[str, Service] = {}
+        self._simulated_kinds = {"web", "gateway"}
         self._system = _OperatingSystem(self)
 
     def run_bundle(self, name: str, *arguments: str) -> str:
@@ -53,8 +54,20 @@ class BundleHost(LoopbackHost):
         if process := self.processes.pop(unit, None):
             process.terminate()
             process.communicate()
-        if verb == "restart" and unit in self._services and self._services[unit].kind != "web":
-            self._start(self._services[unit])
+        service = self._services.get(unit)
+        if verb == "restart" and service and service.kind not in self._simulated_kinds:
+            self._start(service)
+
+    def use_real_gateway(self) -> None:
+        """Run a process for the gateway's unit, which is simulated until a test needs it."""
+        assert GATEWAY.unit in self.list_active_units()
+        if "gateway" in self._simulated_kinds:
+            self._simulated_kinds.remove("gateway")
+            self.control_process("restart", GATEWAY.unit)
+
+    def list_active_units(self) -> list[str]:
+        """Return the units that have been started, including the simulated ones."""
+        return list(self._system.running)
 
     def supervise_backup(self) -> None:
         """Restart the backup as its unit does, because it exits if the cluster is unreachable."""

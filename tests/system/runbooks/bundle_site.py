@@ -72,7 +72,7 @@ class BundleSite(Rehearsal):
             f"mailraft setup ~/mail --domain {DOMAIN} {hosts} --shards 2 --backup mail1:{STORE} "
             f"--tls-certificate {TLS_DIRECTORY}/fullchain.pem"
         )
-        for name in ("mail1", "mail2", "mail3"):
+        for name in ("mail3", "mail2", "mail1"):  # The backup needs a complete cluster.
             await self.execute(f"scp ~/mail/bundles/{name}.bundle root@{name}:")
             await self.execute(f"sh {name}.bundle", name)
         await self.execute("until mailraft check health; do sleep 2; done")
@@ -91,6 +91,7 @@ class BundleSite(Rehearsal):
 
     async def wait_for_lmtp(self, host: str) -> None:
         """Wait until the gateway of a host delivers a message to a new account."""
+        self.hosts[host].use_real_gateway()
         async with self.client() as client, asyncio.timeout(UNTIL_S_MAX):
             await client.create_account(account := f"lmtp-{os.urandom(4).hex()}")
             while not await asyncio.to_thread(accepts_mail, self.hosts[host], account):  # noqa: ASYNC110

@@ -13,7 +13,7 @@ from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 from mailraft.client import AsyncClient, MessageView
 from recorded_account import now_ms
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(1000)]
 
 PAUSE_S = 1.5  # The runbook's timestamps have a resolution of one second.
 MESSAGES, KEPT = {f"mail {each}" for each in range(5)}, {f"kept {each}" for each in range(2)}

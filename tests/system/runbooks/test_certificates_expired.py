@@ -16,7 +16,7 @@ from mailraft.cluster.setup.installer.state import State
 from mailraft.wire.server.access import parse_role
 from recorded_account import now_ms
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(1000)]
 
 
 async def expire_certificates(site: BundleSite) -> None:

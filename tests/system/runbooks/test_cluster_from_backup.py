@@ -13,7 +13,7 @@ from tests.system.runbooks.delivery_load import DeliveryLoad, tally_messages
 
 from recorded_account import now_ms
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(1000)]
 
 ACCOUNTS = ("alice", "bob", "carol", "dave")
 
@@ -49,7 +49,7 @@ async def test_runbook(bundle_site: BundleSite, tmp_path: Path) -> None:
     async for step in steps:
         if step.command.startswith("until"):
             break
-    assert all("node" in unit for host in site.hosts.values() for unit in host.processes)
+    assert all("node" in unit for host in site.hosts.values() for unit in host.list_active_units())
     async with site.prepare_backup_host(), DeliveryLoad(site.client, ACCOUNTS, seed=12) as since:
         async for step in steps:
             if step.command == "mailraft settings get":

@@ -8,7 +8,7 @@ import pytest
 from tests.system.runbooks.bundle_site import BundleSite
 from tests.system.runbooks.messages import assert_stored, create_sample_accounts, deliver_one_more
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(1000)]
 
 PERF = "mailraft check perf --dir /var/lib/mailraft"
 

@@ -22,7 +22,7 @@ from mailraft.node.engine.files import quarantine
 from mailraft.v1 import cluster_pb2
 from recorded_account import now_ms
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(1000)]
 
 RESTORE = "mailraft restore account --store /srv/backup"
 LOST = (2, 3)

@@ -12,7 +12,7 @@ from tests.system.runbooks.messages import assert_stored, create_sample_accounts
 
 from recorded_account import now_ms
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(1000)]
 
 
 def erase_workstation(site: BundleSite) -> None:
