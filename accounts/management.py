@@ -11,7 +11,6 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from mailraft.accounts.dry_run import check_new_account
-from mailraft.accounts.logins.web_documents import end_web_sessions
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.search import search_accounts
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
@@ -172,8 +171,6 @@ async def set_disabled(
     before = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
     if not dry_run and before.disabled != disabled:
         client = client.for_incarnation(account_id, before.incarnation)
-        if not disabled:  # The sessions from before the account was disabled must not resume.
-            await end_web_sessions(client, account_id)
         await (client.disable_account if disabled else client.enable_account)(account_id)
     return before.disabled != disabled
 

@@ -754,6 +754,8 @@ class NodeServer:
             command.step_messages = STEP_MESSAGES
         if command.HasField("do_chore") and level >= feature_levels.MODSEQ_FLOOR:
             command.do_chore.keep_modseq_floor = True
+        if action == "update_account" and level >= feature_levels.WEB_SESSIONS:
+            command.update_account.end_web_sessions = command.update_account.HasField("disabled")
         if level >= feature_levels.EXPIRY:
             if action == "do_chore":
                 command.do_chore.keep_recoverable = True

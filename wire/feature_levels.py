@@ -80,6 +80,8 @@ NAME_POINTERS = 5
 SHARING = 5
 # Cluster settings make the Trash and Junk mailboxes expunge their old messages.
 EXPIRY = 5
+# Disabling or enabling an account ends its sessions in the web process.
+WEB_SESSIONS = 5
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
 
@@ -104,6 +106,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.GranteeRecord": SHARING,
         "mailraft.internal.v1.GrantSummaryRecord": SHARING,
         "mailraft.internal.v1.UploadRecord.uploader": SHARING,
+        "mailraft.internal.v1.UpdateAccount.end_web_sessions": WEB_SESSIONS,
         "mailraft.internal.v1.Command.expire_messages": EXPIRY,
         "mailraft.internal.v1.DoChore.keep_recoverable": EXPIRY,
         "mailraft.internal.v1.UpdateMailbox.record_role_change": EXPIRY,

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from mailraft.accounts.retry import write_once
-from mailraft.client import AsyncClient, Consistency, DeleteDocument, errors
+from mailraft.client import AsyncClient, Consistency, errors
 
 PREFIX: Final = "web/"
 ADMIN_DOCUMENT: Final = f"{PREFIX}admin"
-SESSIONS_PREFIX: Final = f"{PREFIX}sessions/"
+SESSIONS_PREFIX: Final = f"{PREFIX}sessions/"  # Nodes delete these when an account is disabled.
 
 
 async def is_admin(client: AsyncClient, account_id: str) -> bool:
@@ -24,13 +23,3 @@ async def is_admin(client: AsyncClient, account_id: str) -> bool:
     except errors.AccountNotFoundError:
         return False
     return bool(found)
-
-
-async def end_web_sessions(client: AsyncClient, account_id: str) -> int:
-    """Log an account out of the web pages in all browsers, and return the number of sessions."""
-    listing = client.list_documents(
-        account_id, SESSIONS_PREFIX, consistency=Consistency.LINEARIZABLE
-    )
-    if changes := [DeleteDocument(each.name) async for each in listing]:
-        await write_once(client.write_documents, account_id, changes)
-    return len(changes)

@@ -11,6 +11,7 @@ from mailraft.node.mailstore.accounts.account_change import (
     account_key_prefix,
     open_account,
 )
+from mailraft.node.mailstore.documents.rows import DocumentRows
 from mailraft.node.mailstore.errors import MailstoreError, limit_reached_error
 from mailraft.node.mailstore.maintenance import retention
 from mailraft.node.mailstore.rights import commands as grant_commands
@@ -102,6 +103,8 @@ def update_account(
     if command.HasField("undelete_window_ms"):
         record.undelete_window_ms = command.undelete_window_ms
     if command.HasField("disabled"):
+        if command.end_web_sessions and command.disabled != record.disabled:
+            _delete_web_sessions(account)
         record.disabled = command.disabled
     if command.HasField("freeze_ms"):
         record.frozen_until_ms = context.now_ms + command.freeze_ms if command.freeze_ms else 0
@@ -113,6 +116,19 @@ def update_account(
     account.record_updated(_ACCOUNT, 0)
     state = account.close()
     return command_pb2.Reply(format=rules.FORMAT, account=record, state=state)
+
+
+def _delete_web_sessions(account: AccountChange) -> None:
+    """Delete the sessions, which would otherwise resume when the account is enabled again."""
+    first, offset = (
+        keys.document(account.prefix, "web/sessions/"),
+        len(keys.document(account.prefix)),
+    )
+    if stored := list(account.txn.scan(first, keys.prefix_end(first))):
+        rows = DocumentRows(account)
+        for key, value in stored:
+            rows.delete(key[offset:].decode(), record_pb2.DocumentRecord.FromString(value))
+        rows.close()
 
 
 def create_mailbox(

@@ -76,12 +76,13 @@ async def test_sessions_are_shared_between_processes(site, name):
 
 
 @pytest.mark.parametrize(
-    "event", ["set", "unset", "disable", "re-enable", "delete", "recreate", "rename"]
+    "event", ["set", "unset", "disable", "re-enable", "enable-rpc", "delete", "recreate", "rename"]
 )
 async def test_account_events_end_sessions(site, name, event):
     """A session outlives changes of the quota and of device passwords, but not these events."""
     visitor, store = await site.log_in(name), site.store
     await store.update_account(name, max_bytes=10**6)
+    await store.enable_account(name)
     await store.set_password(name, hash_password("device"), name="phone")
     assert await is_logged_in(visitor)
     saved = await site.services.records.list_documents(name, SESSIONS_PREFIX)
@@ -92,6 +93,9 @@ async def test_account_events_end_sessions(site, name, event):
     elif event in ("disable", "re-enable"):
         await store.disable_account(name)
         await management.set_disabled(store, name, disabled=event == "disable")
+    elif event == "enable-rpc":
+        await store.disable_account(name)
+        await store.enable_account(name)
     elif event == "rename":
         await rename_account(store, name, f"new-{name}")
         assert not await site.services.records.list_documents(f"new-{name}", "web/")
