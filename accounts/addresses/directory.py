@@ -33,6 +33,8 @@ FORWARD_ATTRIBUTE: Final = name_search.FORWARD_ATTRIBUTE
 FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 # An account with this attribute does not store the mail that it forwards.
 FORWARD_ONLY_ATTRIBUTE: Final = "mailraft.forward.only"
+# The forwarding addresses of an account with this attribute may not send in its name.
+FORWARD_NO_SEND_AS_ATTRIBUTE: Final = "mailraft.forward.no_send_as"
 # Without name pointers, the listing of names may be this old. For that long, an existing name can
 # hide a new and more specific name that is not stored in canonical (lower-case) form.
 INDEX_MAX_AGE_S: Final = 5.0
@@ -71,6 +73,7 @@ class DirectoryEntry(NamedTuple):
     predecessor_deleted_ms: int = 0
     co_owners: tuple[DirectoryEntry, ...] = ()
     copy_of: str = ""  # The name that a rename is moving to this account, until it has finished.
+    forwards_only: bool = False  # The account keeps no copy of the mail that it forwards.
 
     @classmethod
     def from_account(cls, account: account_pb2.Account) -> Self:
@@ -86,6 +89,7 @@ class DirectoryEntry(NamedTuple):
             targets_set_ms=int(set_ms) if set_ms.isdecimal() else 0,
             predecessor_deleted_ms=account.predecessor_deleted_time_ms,
             copy_of=mark.old if mark else "",
+            forwards_only=not keeps_copy(account),
         )
 
     @classmethod
@@ -106,16 +110,24 @@ def keeps_copy(account: account_pb2.Account) -> bool:
 
 
 def with_forwarding(
-    account: account_pb2.Account, targets: Sequence[str], *, keep_copy: bool | None = None
+    account: account_pb2.Account,
+    targets: Sequence[str],
+    *,
+    keep_copy: bool | None = None,
+    send_as: bool | None = None,
 ) -> dict[str, str]:
     """Return the attributes of an account with its forwarding addresses replaced by `targets`.
 
-    If `keep_copy` is None, that setting is unchanged.
+    If `keep_copy` or `send_as` is None, that setting is unchanged.
     """
     attributes = dict(account.attributes)
     attributes.pop(FORWARD_ONLY_ATTRIBUTE, None)
     if targets and not (keeps_copy(account) if keep_copy is None else keep_copy):
         attributes[FORWARD_ONLY_ATTRIBUTE] = "true"
+    if send_as or not targets:
+        attributes.pop(FORWARD_NO_SEND_AS_ATTRIBUTE, None)
+    elif send_as is not None:
+        attributes[FORWARD_NO_SEND_AS_ATTRIBUTE] = "true"
     attributes[FORWARD_ATTRIBUTE] = "\n".join(targets)
     attributes[FORWARD_TIME_ATTRIBUTE] = str(time.time_ns() // 1_000_000)
     if not targets:

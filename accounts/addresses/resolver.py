@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import (
+    FORWARD_NO_SEND_AS_ATTRIBUTE,
     AddressDirectory,
     DirectoryEntry,
     RecipientLookup,
     canonicalize,
-    keeps_copy,
 )
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_guard import DomainRenameGuard
@@ -115,6 +115,11 @@ class AddressResolver:
     def domains(self) -> Sequence[str]:
         """The domains in which `user@domain` maps to the account `user`."""
         return self._domains
+
+    @property
+    def look_up(self) -> RecipientLookup | None:
+        """The function that asks the login back ends for the owners of an address."""
+        return self._look_up
 
     async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
         """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
@@ -238,7 +243,12 @@ class AddressResolver:
     async def _expand_owners(self, name: str, *, query_backends: bool) -> _Expansion:
         look_up, parsed = self._look_up if query_backends else None, MailAddress.parse(name)
         expansion = _Expansion(
-            self._new_directory(), self._domains, look_up, catch_all=False, guard=self._guard
+            self._new_directory(),
+            self._domains,
+            look_up,
+            catch_all=False,
+            owners_only=True,
+            guard=self._guard,
         )
         entry = await expansion.find(parsed)
         if entry is None and look_up is not None and not parsed.domain:
@@ -279,7 +289,8 @@ class _Expansion:
     """The expansion of one address, which follows its aliases and collects the recipients.
 
     Local recipients are collected in `destinations`, and all others in `external`. With `shallow`,
-    the members of a long alias are not looked up one after another.
+    the members of a long alias are not looked up one after another. With `owners_only`, forwarding
+    is followed only if it lets its targets send in the account's name.
     """
 
     def __init__(
@@ -290,18 +301,19 @@ class _Expansion:
         *,
         catch_all: bool,
         shallow: bool = False,
+        owners_only: bool = False,
         guard: DomainRenameGuard | None = None,
     ) -> None:
         self.directory, self._domains, self._catch_all = directory, domains, catch_all
         self.destinations: dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]] = {}
         self.external: dict[MailAddress, None] = {}
-        self.own_account = ""
+        self.own_account, self._owners_only = "", owners_only
         self._look_up, self._shallow, self._guard = look_up, shallow, guard
         self._current_targets: dict[tuple[str, str], tuple[str, ...]] = {}
         self._expanded: set[DirectoryEntry] = set()
         self._targets: dict[tuple[MailAddress, str], Sequence[_AliasTarget]] = {}
         self._target_count = 0
-        self._forwards_only: dict[str, bool] = {}
+        self._forwards_only: dict[str, bool] = {}  # It has a key for each forwarding account.
         self._pacer = Pacer()
 
     def get_owner(self) -> str:
@@ -418,17 +430,14 @@ class _Expansion:
             self.destinations.setdefault(destination, (self.directory.get_account(entry), address))
         for each in entry.co_owners:
             await self.expand(address, each._replace(targets=(), extension=entry.extension), path)
-        if not entry.targets:
+        if not entry.targets or (self._owners_only and self._denies_send_as(entry)):
             return
         direct_targets = await self.resolve_targets(address, entry)
-        if entry.is_account and not keeps_copy(self.directory.get_account(entry)):
-            self._forwards_only.setdefault(entry.name, True)
+        if entry.is_account:
+            self._forwards_only.setdefault(entry.name, entry.forwards_only)
         if entry.name in path:
-            self._forwards_only[entry.name] = False  # The mail of a loop must be stored somewhere.
-            # Users who keep a copy may forward to each other.
-            if entry.is_account or any(target.is_self for target in direct_targets):
-                return
-            raise AliasLoopError(f"the alias {entry.name!r} refers back to itself")
+            self._end_loop(path[path.index(entry.name) :], direct_targets)
+            return
         # The result of a catch-all can depend on the address.
         if entry in self._expanded and not entry.name.startswith("@"):
             return
@@ -441,9 +450,33 @@ class _Expansion:
             )
         for target in direct_targets:
             if target.entry is None:
-                self.external[self.with_domain(target.address, address.domain)] = None
+                self._add_external(target.address, address.domain, (*path, entry.name))
             else:
                 await self.expand(target.address, target.entry, (*path, entry.name))
+
+    def _denies_send_as(self, entry: DirectoryEntry) -> bool:
+        return entry.is_account and any(
+            FORWARD_NO_SEND_AS_ATTRIBUTE in self.directory.get_account(each).attributes
+            for each in (entry, *entry.co_owners)
+        )
+
+    def _end_loop(self, loop: Sequence[str], targets: Sequence[_AliasTarget]) -> None:
+        """Store the mail of a loop in its first account, or raise AliasLoopError if it has none.
+
+        A user who forwards to an alias that includes the user must not stop the alias's mail.
+        """
+        if account_id := next((each for each in loop if each in self._forwards_only), None):
+            self._forwards_only[account_id] = False
+        elif not any(target.is_self for target in targets):
+            raise AliasLoopError(f"the alias {loop[0]!r} refers back to itself")
+
+    def _add_external(self, target: MailAddress, domain: str, path: Sequence[str]) -> None:
+        target = self.with_domain(target, domain)
+        self.external[target] = None
+        # Mail for an unknown local address will probably bounce, so it must not be the only copy.
+        is_local = bool(self._domains) and self.directory.is_local(target.domain)
+        if is_local or ascii_domain(target.domain) == ascii_domain(domain):
+            self._forwards_only |= {each: False for each in path if each in self._forwards_only}
 
     async def is_dangling(self, address: MailAddress, entry: DirectoryEntry) -> bool:
         """Return whether none of the targets of an alias exist, so that its mail would only

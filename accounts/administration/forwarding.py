@@ -57,7 +57,8 @@ async def set_forwarding(
             raise InvalidValueError(
                 f"{each} is an address of this account; keep a copy instead", "targets"
             )
-    attributes = with_forwarding(account, entry.targets, keep_copy=keep_copy)
+    # The targets could otherwise send as this user, and as every alias that includes the user.
+    attributes = with_forwarding(account, entry.targets, keep_copy=keep_copy, send_as=False)
     await context.client.update_account(entry.name, attributes=attributes, etag=account.etag)
     domains = () if "@" in entry.name else context.policy.domains[:_CHECKED_DOMAINS_MAX]
     return [

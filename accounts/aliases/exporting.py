@@ -10,11 +10,12 @@ from mailraft.accounts.aliases.references import AliasReferences, list_entries
 from mailraft.accounts.export_report import ExportedTable, ExportRemark
 from mailraft.client import AsyncClient
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
+from mailraft.wire.name_search import is_internal_account
 
 
 async def export_aliases(client: AsyncClient, domains: Sequence[str] = ()) -> ExportedTable:
     """Return the table. In `domains`, `user@domain` refers to the account or alias `user`."""
-    entries = await list_entries(client)
+    entries = [each for each in await list_entries(client) if not is_internal_account(each.name)]
     stale = await AliasReferences(client, entries, domains).find_stale()
     table = _VirtualTable(entries, domains, {(each.holder.name, each.target) for each in stale})
     return table.render()
@@ -38,6 +39,9 @@ class _VirtualTable:
     def render(self) -> ExportedTable:
         # Of two spellings of a name, lookups find the one in lower case.
         for entry in sorted(self._entries, key=lambda each: each.name != each.name.lower()):
+            if entry.forwards_only:  # An import refuses the line of an account without a copy.
+                why = "the table keeps a copy of the forwarded mail, although the account does not"
+                self._table.notices.append(ExportRemark(entry.name, why))
             for address in self._list_addresses(entry):
                 if entry.targets:
                     self._add_entry(entry, address)

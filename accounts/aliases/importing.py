@@ -130,6 +130,8 @@ class AliasImport:
             if owner is not None and owner.is_account:
                 before = entry
         if before is not None and before.targets == entry.targets:
+            if before.forwards_only:
+                self._add_notice(line, "the account still keeps no copy; `alias set` changes that")
             self._report.unchanged += 1
             return []
         return [_PlannedAlias(line, entry, before)]

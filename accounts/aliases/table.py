@@ -108,7 +108,7 @@ async def delete_alias(
     if entry is not None and entry.is_account and entry.targets:
         if not dry_run:
             await _set_forwarding(client, entry.name, ())
-        return entry.name, [entry.name, *entry.targets]
+        return entry.name, [*([] if entry.forwards_only else [entry.name]), *entry.targets]
     alias = await client.get_alias(entry.name if entry else name)
     if not dry_run:
         await client.delete_alias(alias.name)
@@ -205,5 +205,5 @@ async def check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> No
 
 async def _set_forwarding(client: AsyncClient, account_id: str, targets: Sequence[str]) -> None:
     account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
-    attributes = with_forwarding(account, targets, keep_copy=True)
+    attributes = with_forwarding(account, targets, keep_copy=True, send_as=True)
     await client.update_account(account_id, attributes=attributes, etag=account.etag)

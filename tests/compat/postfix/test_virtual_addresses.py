@@ -9,7 +9,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.forwarding import set_forwarding
 from mailraft.accounts.aliases.table import delete_alias, set_alias
+from mailraft.accounts.renaming.account import rename_account
+from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.passwords import hashes as passwords
 from postfix_instance import Postfix
@@ -42,6 +47,16 @@ class MailSite:
     async def set_alias(self, name: str, *targets: str) -> None:
         """Set an alias as `mailraft alias set` does."""
         await set_alias(self.store, name, targets)
+
+    async def forward_only(self, account: str, *targets: str) -> None:
+        """Forward an account's mail without a copy, as the web pages do."""
+        context = AdminContext(self.store, GLOBAL_AUTHORITY, policy=SharingPolicy(["example.org"]))
+        await set_forwarding(context, account, targets, keep_copy=False)
+
+    async def rename(self, old: str, new: str) -> None:
+        """Rename an account that has no messages."""
+        await rename_account(self.store, old, new, operator=self.store)
+        self.seen[new] = self.seen.pop(old)
 
     async def send(self, recipient: str) -> list[str]:
         """Send a message from outside, and return where its copies went, or the SMTP rejection
@@ -113,6 +128,29 @@ async def test_forward_and_keep_a_copy(site: MailSite) -> None:
     for address in ("alice@example.org", "team@example.org"):
         assert await site.send(address) == ["alice/INBOX", "alice@example.com", "bob/INBOX"]
     assert await site.submit("alice@example.org", "alice@example.org") == 250
+
+
+async def test_forwarding_without_a_copy(site: MailSite) -> None:
+    """Mail arrives after renames, with an extension, in a loop and after its target is deleted."""
+    old, user, former, target = (f"moved{number}@example.org" for number in range(4))
+    await site.create(old)
+    await site.create(former, "lists", password=True)
+    await site.forward_only(old, "away@example.com")
+    assert await site.send("moved0+lists@example.org") == ["away+lists@example.com"]
+    await site.forward_only(old, former, "away@example.com")
+    await site.rename(old, user)
+    await site.rename(former, target)
+    for address in (old, user):
+        assert await site.send(address) == ["away@example.com", f"{target}/INBOX"]
+    assert await site.submit(target, user) == 553
+    await site.forward_only(user, target)
+    assert await site.send("moved1+lists@example.org") == [f"{target}/lists"]
+    await site.forward_only(target, old)
+    for address in (old, user):
+        assert await site.send(address) == [f"{user}/INBOX"]
+    await site.store.delete_account(target, force=True)
+    del site.seen[target]
+    assert await site.send(user) == [f"{user}/INBOX", "stranger@example.com"]
 
 
 async def test_forwarding_of_an_account_that_is_named_by_its_address(site: MailSite) -> None:
