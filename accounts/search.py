@@ -31,6 +31,10 @@ ALIAS: Final = account_pb2.NAME_KIND_ALIAS
 CONCURRENT_CALLS_MAX: Final = 64
 # The first search of a replica waits until its names are indexed.
 SEARCH_DEADLINE_S: Final = 30.0
+TIMEOUT_MESSAGE: Final = (
+    "the search of names did not finish in time; a node may still be indexing its names after a "
+    "restart or a change of leader, so try again"
+)
 
 Item = TypeVar("Item")
 Kinds: TypeAlias = "Collection[account_pb2.NameKind.ValueType]"
@@ -155,6 +159,8 @@ async def _query_all_shards(
             raise errors.UnimplementedError(
                 "a search of names requires nodes and routers of version 0.6.0 or newer"
             ) from None
+        except errors.DeadlineExceededError as error:
+            raise errors.DeadlineExceededError(TIMEOUT_MESSAGE) from error
         # In a newer map, a shard may have passed some of its names to a child.
         if all(each.served.map_epoch <= cluster_map.epoch for each in responses):
             return responses

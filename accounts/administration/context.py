@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Self
 
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
+from mailraft.accounts.addresses.directory import RecipientLookup
 from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.administration.authority import AdminAuthority
@@ -17,7 +19,7 @@ from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient, errors
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import limits
-from mailraft.wire.addresses import ascii_domain, fold, is_valid_domain
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold, is_valid_domain
 from mailraft.wire.name_search import is_hidden
 
 
@@ -27,7 +29,7 @@ class AdminContext:
 
     `user` is the account with which the caller has logged in. The accounts of admins and of the
     gateways' `master_users` can be changed only with `manages_admins`, because their control would
-    give any other caller more authority.
+    give any other caller more authority. `look_up` asks the login back ends about an address.
     """
 
     client: AsyncClient
@@ -38,6 +40,7 @@ class AdminContext:
     user: Account | None = None
     manages_admins: bool = False
     master_users: Sequence[str] = ()
+    look_up: RecipientLookup | None = None
     pinned_id: str = ""
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
@@ -95,6 +98,22 @@ class AdminContext:
                 f"{name} is a master user, so only an admin of all domains can create or change "
                 "it, and not with a token"
             )
+
+    async def check_external_owners(self, name: str) -> None:
+        """Raise NotPermittedError if LDAP or the hook gives an address to a protected user.
+
+        A name in the store takes precedence, so it would receive that user's mail and logins.
+        """
+        if self.look_up is None or self.manages_admins:
+            return
+        directory = self.create_resolver().create_directory()
+        owner = await directory.find_external(MailAddress.parse(name), self.look_up)
+        for each in (owner, *owner.co_owners) if owner else ():
+            if not self.can_see(each.name):
+                raise NotPermittedError(f"{name} is the address of a user whom you do not manage")
+            self.check_not_master_user(each.name)
+            with suppress(errors.AccountNotFoundError):  # The first login creates the account.
+                await self.find_changeable_account(each.name)
 
     async def find_changeable_account(self, name: str, *, allow_own: bool = False) -> Account:
         """Return an account like `find_account`, if the caller may change it now."""

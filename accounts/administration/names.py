@@ -76,6 +76,10 @@ async def reserve_name(
     limit = authority.max_aliases if is_alias else authority.max_accounts
     kinds = (search.ALIAS,) if is_alias else (search.USER, search.TEAM)
     counted = () if limit is None else authority.domains or ()
+    # The first search of a replica builds its index, which can take longer than a lock is held.
+    domain = MailAddress.parse(name).domain
+    if counted or (domain and context.create_resolver().create_directory().is_local(domain)):
+        await search.count_names(context.client, kinds, authority.domains)
     async with hold_locks(context, name, *(f"@{each}" for each in counted)):
         if existing := await context.create_resolver().find_name(name):
             kind = "an account" if existing.is_account else "an alias"
@@ -84,6 +88,7 @@ async def reserve_name(
             one, several = ("alias", "aliases") if is_alias else ("account", "accounts")
             noun = one if limit == 1 else several
             raise AuthorityLimitError(f"your domains have reached their limit of {limit} {noun}")
+        await context.check_external_owners(name)
         displaced = await _find_displaced(context, MailAddress.parse(name))
         for each in displaced:
             if not context.can_see(each.name):

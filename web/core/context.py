@@ -66,6 +66,7 @@ class WebContext:
             user=user if caller.account_id else None,
             manages_admins=caller.authority.is_global and not caller.token_id,
             master_users=options.logins.master_users,
+            look_up=self.services.addresses.look_up,
         )
 
     @property

@@ -10,6 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
+from mailraft.accounts import search
 from mailraft.accounts.administration.errors import (
     InvalidValueError,
     NotPermittedError,
@@ -116,6 +117,8 @@ def _convert_store_error(error: errors.MailraftError | TimeoutError) -> WebError
             | errors.OverQuotaError()
         ):
             return WebError(409, error.message)
+        case errors.DeadlineExceededError(message=search.TIMEOUT_MESSAGE):
+            detail = f"{error.message.capitalize()}."
         case errors.CommitUnknownError() | TimeoutError():
             detail = "The mail store did not respond in time. A change may still have been applied."
         case _:

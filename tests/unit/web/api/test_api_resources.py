@@ -6,13 +6,19 @@ import asyncio
 import os
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import quote
 
 import pytest
 
+from mailraft.accounts import search
+from mailraft.accounts.administration import locks
 from mailraft.accounts.administration.authority import AdminAuthority
 from mailraft.client import errors
+from mailraft.gateway.auth.authenticator import Authenticator, Refusal
+from mailraft.gateway.auth.logins import LoginOptions
+from mailraft.node.query_index.shard_names import ShardNames
 from web_site import PASSWORD
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -147,3 +153,42 @@ async def test_no_token_changes_the_account_of_an_admin(site, domain):
     await site.services.admins.set(f"boss@{domain}", AdminAuthority(None))
     api, path = await site.use_token(), f"/api/v1/accounts/boss@{domain}/password"
     assert (await api.send("PUT", path, json={"password": PASSWORD})).status == 403
+
+
+class AddressBook(Authenticator):
+    """A back end in which `boss` belongs to a user of another domain, and `new` to a local one."""
+
+    name, knows_recipients = "hook", True
+
+    async def authenticate(self, _request):
+        return Refusal.UNKNOWN_USER
+
+    async def find_recipients(self, address):
+        return {"boss": ["chief@other.test"], "new": [address]}.get(address.partition("@")[0], [])
+
+
+async def test_a_name_cannot_take_the_address_of_an_external_user(site, api, domain):
+    """An address that a login back end assigns to a user of another domain is refused."""
+    logins = LoginOptions(backends=[AddressBook()], recipient_domains=[domain])
+    server = await site.add_server(logins=logins, domains=["example.org"])
+    api, boss = replace(api, url=f"{site.visit(server).url}/api/v1"), f"boss@{domain}"
+    alias = {"name": boss, "targets": ["away@example.net"]}
+    assert (await api.send("POST", "/aliases", json=alias)).status == 403
+    assert (await api.send("POST", "/accounts", json={"id": boss})).status == 403
+    await create(api, "/accounts", id=f"new@{domain}")
+
+
+@pytest.mark.slow
+async def test_requests_while_the_names_are_indexed(site, api, domain, monkeypatch):
+    """Listings and creations explain the delay without taking a lock, and a deletion succeeds."""
+    browser, old = await site.open_link(), await create(api, "/accounts", id=f"old@{domain}")
+    monkeypatch.setattr(ShardNames, "read_next", lambda _: True)
+    monkeypatch.setattr(search, "SEARCH_DEADLINE_S", 0.1)
+    assert (await api.send("DELETE", old)).status < 300
+    monkeypatch.delattr(locks, "_acquire")
+    for reply in (
+        await browser.get("/admin/accounts"),
+        await api.get("/accounts"),
+        await api.send("POST", "/accounts", json={"id": f"new@{domain}"}),
+    ):
+        assert (reply.status, "still be indexing" in reply.text) == (503, True)
