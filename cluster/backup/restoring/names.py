@@ -20,6 +20,7 @@ from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.node.mailstore.queries import documents, logins, queries
 from mailraft.node.services.convert import to_account
 from mailraft.wire import errors
+from mailraft.wire.name_search import WEB_ACCOUNT
 
 
 class SavedNames:
@@ -61,6 +62,11 @@ class SavedNames:
                 await _create_alias(client, entry.name, change.targets)
             elif change.replacements:
                 await _correct_forwarding(client, change)
+        if any(each.name == WEB_ACCOUNT for each in self._entries):
+            notes.append(
+                "admins and API tokens are not restored, because they may have been revoked; "
+                "create them again with `mailraft admin add` and `mailraft token create`"
+            )
         return notes + self._describe_unfinished_renames()
 
     def _describe_unfinished_renames(self) -> list[str]:

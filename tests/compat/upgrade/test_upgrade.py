@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.compat.upgrade.release import InstalledRelease
+from tests.compat.upgrade.release import InstalledRelease, install_release
 from tests.compat.upgrade.versions import (
     PREVIOUS_FEATURE_LEVEL,
     TREE_PYTHON,
@@ -28,11 +28,13 @@ from tests.system.faults.load import Load
 from tests.system.faults.rows import verify_run
 from tests.system.faults.test_growing_and_shrinking import p99_ms
 
+import commands
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, MailboxRole
 from mailraft.cluster.local.cluster import LocalOptions
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
+from mailraft.v1.mailbox_pb2 import Retention
 from mailraft.wire import errors, feature_levels
 from mailraft.wire.credentials import open_channel
 from peer_ports import wait_until_framed
@@ -387,3 +389,34 @@ async def test_cli_of_last_release_works_with_upgraded_cluster(
             check=False,
         )
         assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+
+
+async def test_expiry_waits_for_the_upgrade(tmp_path: Path) -> None:
+    """A new leader refuses the setting, and applies roles and retention rules as old nodes do."""
+    level = feature_levels.EXPIRY - 1
+    old = install_release(feature_levels.get_first_release(level))
+    async with (
+        VersionedCluster(tmp_path, LocalOptions(shards=1), old.python, level) as cluster,
+        AdminClient(cluster.address_of(1), cluster.credentials(), deadline_s=30.0) as operator,
+        cluster.client(deadline_s=30) as client,
+    ):
+        await cluster.wait_ready()
+        await cluster.restart_with(1, TREE_PYTHON)
+        await move_leaders_to(cluster, operator, [1])
+        options = ("--server", cluster.address_of(1), "--certs", str(cluster.certs_folder))
+        refusal = await commands.run(
+            "settings", "set", "trash_expunge_after=1h", *options, expect=1
+        )
+        assert f"feature level {feature_levels.EXPIRY}" in refusal
+        await client.create_account("anna")
+        trash = await client.create_mailbox("anna", "Bin")
+        await client.append("anna", [b"Subject: old\r\n\r\n"], trash.id)
+        await client.disable_account("anna")
+        rule = Retention(expunge_after_ms=1)
+        await client.update_mailbox("anna", trash.id, role=MailboxRole.TRASH, retention=rule)
+
+        async def is_empty() -> bool:
+            return not (await client.get_mailbox("anna", trash.id)).total_messages
+
+        await wait_until(is_empty, COMPLETE_DEADLINE_S)
+        await assert_replicas_healthy(operator)

@@ -154,6 +154,16 @@ def test_a_mailbox_overrides_the_setting(node, own_ms):
     assert node.count_after(HOUR_MS) == 0
 
 
+def test_a_rename_restarts_the_age(either):
+    """The renamed account still expunges its messages, and never earlier than the old one."""
+    either.add()
+    assert either.count_after(AGE_MS - HOUR_MS) == 1
+    either.wait(rename_account(either.client, "anna", "hanna"))
+    either.account = "hanna"
+    assert either.count_after(AGE_MS - 1) == 1
+    assert either.count_after(HOUR_MS) == 0
+
+
 def test_a_new_role_restarts_the_age(node):
     """A folder that becomes the Trash keeps its mail for the full age, and the old one forever."""
     archive = node.call("create_mailbox", "Archive").id
