@@ -86,6 +86,7 @@ async def delete_alias(context: AdminContext, name: str, *, etag: str = "") -> N
 async def _lock_alias(context: AdminContext, name: str, etag: str) -> AsyncIterator[Alias]:
     # A caller must not be able to hold the lock of another domain's name.
     name = (await get_alias(context, name)).name
+    await context.check_external_owners(name)
     async with hold_locks(context, fold(name)):
         alias = await context.client.get_alias(name)
         check_etag(compute_etag(alias), etag)

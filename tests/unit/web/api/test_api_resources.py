@@ -175,6 +175,8 @@ async def test_a_name_cannot_take_the_address_of_an_external_user(site, api, dom
     alias = {"name": boss, "targets": ["away@example.net"]}
     assert (await api.send("POST", "/aliases", json=alias)).status == 403
     assert (await api.send("POST", "/accounts", json={"id": boss})).status == 403
+    await site.store.set_alias(boss, ["archive@example.net"])
+    assert (await api.send("DELETE", f"/aliases/{boss}")).status == 403
     await create(api, "/accounts", id=f"new@{domain}")
 
 
