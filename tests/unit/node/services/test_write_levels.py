@@ -142,6 +142,7 @@ async def test_a_level_is_waited_for(options: common_pb2.WriteOptions) -> None:
         assert served.committed
 
 
+@pytest.mark.slow
 @each_level
 async def test_a_level_that_is_not_met_in_time(options: common_pb2.WriteOptions) -> None:
     """A write whose level is not met by the deadline stays committed, and the response says so."""
@@ -150,7 +151,8 @@ async def test_a_level_that_is_not_met_in_time(options: common_pb2.WriteOptions)
         request = delivery_pb2.AppendMessagesRequest(
             account_id=ALICE, request_id=request_id(), messages=[item(MAIL)], write_options=options
         )
-        reply = await calls.messages.AppendMessages(request, timeout=0.3)
+        # The node responds 5 % before the deadline, which must outlast a pause of this process.
+        reply = await calls.messages.AppendMessages(request, timeout=2.0)
         served = reply.served
         assert (served.level_met, served.committed, served.replicas) == (NO, True, 2)
         assert (served.ack_asked, served.ack_met) == (options.ack, common_pb2.ACK_LEVEL_QUORUM)
