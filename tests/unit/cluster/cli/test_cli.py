@@ -279,7 +279,8 @@ def test_certificates_are_issued_and_rotated(tmp_path: Path) -> None:
     assert rejected.exit_code == ExitCode.USAGE
     before = (directory / "imap.pem").read_bytes()
     result = json.loads(_run("certs", "rotate", "--dry-run", "-o", "json").output)
-    assert result["made"] == ["admin", "auditor", "client", "gateway", "imap", "node-1", "router"]
+    names = ["admin", "auditor", "client", "gateway", "imap", "node-1", "router", "web"]
+    assert result["made"] == names
     assert (directory / "imap.pem").read_bytes() == before
     _run("certs", "rotate")
     assert (directory / "imap.pem").read_bytes() != before
