@@ -167,6 +167,9 @@ def _update_one(
         membership = memberships.find(message, number)
         assert membership is not None
         memberships.leave(account, message, membership)
+    if not message.memberships:
+        for mailbox in joins:
+            _drop_forbidden_keywords(account, message, mailbox)
     for mailbox in joins:
         memberships.join(account, mailbox, message)
     for number in marked:

@@ -221,6 +221,16 @@ def test_flags_without_their_right_are_not_changed(mail, owner):
         bob.expunge_messages(name, [owner.hidden.message])
 
 
+def test_a_move_by_memberships_drops_forbidden_flags(mail, owner):
+    """UpdateMemberships carries no more flags into a mailbox than MoveMessages does."""
+    name, shared = owner.name, owner.shared
+    owner.grant(owner.target, "ris")
+    bob = owner.grant(shared, LETTERS)
+    bob.modify_keywords(name, shared.uids, replace=["$flagged", "$seen"])
+    bob.update_memberships(name, [shared.message], add=[owner.target.id], remove=[shared.id])
+    assert mail.get_message(name, shared.message).keywords == ["$seen"]
+
+
 def test_a_stored_reply_belongs_to_its_principal(mail, owner):
     """A retry learns its outcome after a revocation, and nobody else receives that reply."""
     bob, request_id = owner.grant(owner.shared, "i"), request_ids.next()
