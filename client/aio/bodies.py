@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import time
 from collections.abc import AsyncGenerator, Sequence
@@ -13,6 +14,7 @@ from mailraft.client import calls, content, session_updates
 from mailraft.client.aio.base import ClientBase
 from mailraft.client.failures import to_call_error
 from mailraft.client.ids import derive_step_id
+from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ReadArgs, WriteArgs
 from mailraft.client.part_download import PartDownload
 from mailraft.client.results import NewMessage, Recipient
@@ -200,12 +202,15 @@ class BodyCalls(ClientBase):
         for each in to:
             blob_id = each.blob_id
             if not blob_id:
+                view = copy.copy(self)
+                if each.incarnation:
+                    view._guard = IncarnationGuard(each.account_id, each.incarnation)
                 try:
-                    blob_id = await self._upload_for_call(each.account_id, raw, first_id, 1, args)
+                    blob_id = await view._upload_for_call(each.account_id, raw, first_id, 1, args)
                 except errors.MailraftError as error:
                     rejected[each.account_id] = error
                     continue
-            accepted.append(Recipient(each.account_id, each.mailboxes, each.keywords, blob_id))
+            accepted.append(replace(each, blob_id=blob_id))
         return accepted, rejected
 
     async def _upload_large(

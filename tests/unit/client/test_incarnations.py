@@ -10,7 +10,15 @@ from pathlib import Path
 import pytest
 
 from imap_gateway import run_single_node
-from mailraft.client import Ack, AsyncClient, Client, Consistency, errors, get_incarnation
+from mailraft.client import (
+    Ack,
+    AsyncClient,
+    Client,
+    Consistency,
+    Recipient,
+    errors,
+    get_incarnation,
+)
 from mailraft.client.aio.transport import Transport
 from mailraft.client.ids import request_ids
 from mailraft.node.server import NodeServer
@@ -220,3 +228,13 @@ async def test_every_replica_serves_a_new_incarnation(tmp_path: Path) -> None:
                 "alice", consistency=Consistency.LOCAL, replica=replica.replica_id
             )
             assert account.incarnation == incarnation
+
+
+async def test_a_large_message_keeps_the_incarnation_of_its_recipient(mail: AsyncClient) -> None:
+    """Neither the message nor its upload reaches a later account with the same id."""
+    old = Recipient("alice", incarnation=(await mail.get_account("alice")).incarnation)
+    assert not (await mail.deliver(LARGE, [old, "bob"])).failed
+    await recreate(mail)
+    before = await mail.get_account("alice")
+    assert list((await mail.deliver(LARGE, [old, "bob"])).failed) == ["alice"]
+    assert await mail.get_account("alice") == before
