@@ -142,7 +142,9 @@ def shard_to_json(
     dominant: Sequence[admin_pb2.DominantAccount] = (),
 ) -> dict[str, object]:
     shard = status.shard
-    states = {each.replica_id: each for each in status.replicas}
+    # While the meta group has no leader, the states of the replicas are unknown.
+    states = {each.replica_id: cluster_pb2.ReplicaStatus() for each in shard.replicas}
+    states |= {each.replica_id: each for each in status.replicas}
     return {
         "shard": shard.id,
         "state": format_shard_state(status).lower().replace(" ", "-"),
@@ -163,7 +165,7 @@ def shard_to_json(
                 "state": format_replica_state(states[each.replica_id]),
                 "applied_index": states[each.replica_id].applied_index,
                 "durable_index": states[each.replica_id].durable_index,
-                "behind": compute_replica_lag(status)[each.replica_id],
+                "behind": compute_replica_lag(status).get(each.replica_id),
             }
             for each in shard.replicas
         ],

@@ -176,6 +176,8 @@ async def test_status_reports_failed_nodes(cluster: LocalCluster) -> None:
     output = await _wait_for_status(shell, "UNAVAILABLE")
     assert {each["alarm"] for each in output["alarms"]} >= {"no-leader", "node-silent/2"}
     assert (await shell.run("check", "health"))[0] == 3
+    shards = json.loads((await shell.run("top", "--json"))[1])["shards"]
+    assert {replica["state"] for each in shards for replica in each["replicas"]} == {"unknown"}
 
 
 async def _wait_for_status(shell: Shell, status: str) -> Any:
