@@ -115,7 +115,8 @@ def _check_header(incoming: IncomingMail) -> None:
         raise NotSentError("the X-Auto-Response-Suppress field forbids a reply")
     if "multipart/report" in _read_keywords(incoming.get_values("content-type")):
         raise NotSentError("the message is a delivery or disposition report")
-    if _read_keywords(incoming.get_values("x-spam-flag") + incoming.get_values("x-spam")) & {"yes"}:
+    spam_fields = ("x-spam", "x-spam-flag", "x-spam-status")
+    if any("yes" in _read_keywords(incoming.get_values(name)) for name in spam_fields):
         raise NotSentError("the message is marked as spam, so its sender is probably forged")
 
 

@@ -72,6 +72,7 @@ def test_vacation_reply_has_the_fields_of_rfc_5230() -> None:
         ("X-Auto-Response-Suppress: DR,\r\n OOF", "b@example.net", "forbids"),
         ("Content-Type: multipart/report; report-type=x", "b@example.net", "report"),
         ("X-Spam: Yes", "b@example.net", "spam"),
+        ("X-Spam-Status: Yes, score=9.1 required=5.0", "b@example.net", "spam"),
     ],
 )
 def test_vacation_never_answers(field: str, sender: str, reason: str) -> None:
