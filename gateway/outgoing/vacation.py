@@ -40,7 +40,7 @@ _SYSTEM_LOCAL_PART = re.compile(
     r"mailer-daemon|double-bounce|listserv|majordomo|owner-.*|.*-(?:request|owner|bounces)"
     r"|(?:no|do[-_.]?not)[-_.]?reply"
 )
-_KEYWORD = re.compile(r"(?:\s|\([^()]*\))*+([^\s;(]*)")
+_KEYWORD = re.compile(r"(?:\s|\([^()]*\))*+([^\s;,(]*)")
 
 
 def derive_reply_key(action: Vacation, sender: str) -> str:
