@@ -89,7 +89,7 @@ def check_no_conflict(store: BackupStore, cluster_id: str) -> None:
         raise StoreSharedError(
             "nothing is pruned, because two clusters with the same ID have used this backup store",
             "if the store belongs to the original and the copy no longer uses it, run "
-            "`mailraft backup prune --force` (docs/backup.md)",
+            "`mailraft backup prune --keep N --force` (docs/backup.md)",
         )
 
 

@@ -320,7 +320,8 @@ def _print_next_steps(plan: RecoveryPlan, lost_bodies: int, *, repair_packs: boo
         steps.append("mailraft restore packs, because cold bodies may be missing from their packs")
     if lost_bodies:
         steps.append(
-            "list the lost bodies with mailraft check blobs, and recover them with mailraft restore"
+            "list the lost bodies with mailraft check blobs, and recover them with "
+            "mailraft restore account --into"
         )
     if plan.unreachable:
         steps.append("if fewer than three nodes are left, add some: mailraft node add ...")
