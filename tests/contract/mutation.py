@@ -335,8 +335,8 @@ MUTANTS = (
         20,
         "a deleted account leaves no due entry",
         "accounts.account_delete",
-        "budget = document_rows.clear(txn, prefix, budget)",
-        "pass",
+        "return document_rows.clear(txn, prefix, budget)",
+        "return budget",
         "document_model::documents_match_the_model",
     ),
     Mutant(

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import importlib
+import inspect
 from contextlib import suppress
 
 import pytest
+from tests.contract import mutation as contract_mutants
+from tests.sim import mutation as raft_mutants
+from tests.sim.cold import mutants as cold_mutants
+from tests.sim.cold import split_histories
 from tests.support.mutated import BrokenMutantError, mutated
 
 from mailraft.node.consensus import forcing
@@ -30,3 +36,19 @@ def test_valid_mutant_applies_only_inside_the_block() -> None:
     with mutated(forcing.__name__, (ORIGINAL, "-1")):
         assert forcing.first_index(1) == -1
     assert forcing.first_index(1) == 1 << forcing.HISTORY_BITS
+
+
+def test_mutants_of_the_nightly_suites_match_the_source() -> None:
+    """The commit that changes a mutated line must also update its mutant."""
+    targets = [(f"node.mailstore.{each.module}", each.old) for each in contract_mutants.MUTANTS]
+    targets += [(f"node.{module}", old) for module, old, _ in split_histories.MUTANTS]
+    targets += [(module, old) for each in cold_mutants.MUTANTS for module, old, _ in each.changes]
+    for mutant in raft_mutants.MUTANTS:
+        for module, changes in mutant.changes().items():
+            targets += [(f"node.consensus.{module}", old) for old, _ in changes]
+    outdated = [
+        (module, old)
+        for module, old in targets
+        if old not in inspect.getsource(importlib.import_module(f"mailraft.{module}"))
+    ]
+    assert outdated == []
