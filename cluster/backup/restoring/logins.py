@@ -10,13 +10,23 @@ from mailraft.node.mailstore.queries import logins, queries
 from mailraft.wire import errors, feature_levels
 
 
+def has_saved_passwords(shard: RestoredShard, account_id: str) -> bool:
+    return bool(logins.list_passwords(shard.view, account_id))
+
+
 async def restore_logins(
-    client: AsyncClient, shard: RestoredShard, account_id: str, *, resume: bool = False
+    client: AsyncClient,
+    shard: RestoredShard,
+    account_id: str,
+    *,
+    resume: bool = False,
+    is_repeated: bool = False,
 ) -> list[str]:
     """Restore an account's disabled flag, last login and passwords, and return notes for the user.
 
     A restore never enables an account, and keeps the passwords of an account that has any. With
-    `resume`, those were written by an interrupted restore, and the others are added.
+    `resume`, those were written by an interrupted restore, and the others are added. With
+    `is_repeated`, an earlier restore has written the passwords, so none is written again.
     """
     if queries.get_account(shard.view, account_id).disabled:
         try:
@@ -32,6 +42,12 @@ async def restore_logins(
             await client.record_login(account_id, last_login_ms)
     saved = logins.list_passwords(shard.view, account_id)
     if saved and (resume or not await client.list_passwords(account_id)):
+        if is_repeated:
+            note = (
+                "the account has no password, and those in the backup were not restored again, "
+                "because they may have been revoked"
+            )
+            return [note]
         existing = {each.name for each in await client.list_passwords(account_id)} if resume else ()
         for name, record in saved:
             if name not in existing:

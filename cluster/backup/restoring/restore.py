@@ -11,6 +11,7 @@ from pathlib import Path
 
 from google.protobuf.json_format import ParseDict
 
+from mailraft.accounts.addresses.directory import FORWARD_ATTRIBUTE, forwarding_targets
 from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.quota import put_back_quota, update_account_record
 from mailraft.accounts.copy.target import read_state
@@ -35,7 +36,7 @@ from mailraft.cluster.backup.restoring.account_writer import (
 )
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
-from mailraft.cluster.backup.restoring.logins import restore_logins
+from mailraft.cluster.backup.restoring.logins import has_saved_passwords, restore_logins
 from mailraft.cluster.backup.restoring.names import SavedNames
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.rights import SavedRights, describe_omitted_rights
@@ -47,7 +48,7 @@ from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.services.convert import to_account, to_attribute_records
 from mailraft.v1 import account_pb2, admin_pb2
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, limits, tokens
 from mailraft.wire.slots import SLOTS, compute_slot
 
 __all__ = [
@@ -181,6 +182,8 @@ async def restore_account(
             dry_run=dry_run,
             on_progress=on_progress,
         )
+        if name != account_id and forwarding_targets(to_account(account_id, snapshot.record)):
+            notes.append("forwarding is not restored into another account")
         notes += describe_exposure(live) if result.appended else []
         if result.mailboxes or not same:
             notes += await call_store(store, describe_omitted_rights, snapshot)
@@ -324,9 +327,22 @@ async def _restore_one(
     if dry_run:
         return await preview_new_account(source, name, policy, with_subjects=False)
     account = await _find_account(target.client, name)
-    account = account or await _create(target, snapshot, name, above_earlier=True)
+    # Only an account that a restore has created has a restore epoch.
+    was_restored = account is not None and tokens.decode_incarnation(account.incarnation)[0] > 0
+    if account is None:
+        has_passwords = has_saved_passwords(snapshot.shard, name)
+        account = await _create(target, snapshot, name, above_earlier=True, is_marked=has_passwords)
     rights.add_account(snapshot, account)
-    notes = await restore_logins(target.client, snapshot.shard, name)
+    is_unfinished = UNFINISHED_ATTRIBUTE in account.attributes
+    notes = await restore_logins(
+        target.client,
+        snapshot.shard,
+        name,
+        resume=is_unfinished,
+        is_repeated=was_restored and not is_unfinished,
+    )
+    if is_unfinished:
+        await _mark_logins_restored(target.client, name)
     result = await write_account(
         target,
         source,
@@ -374,10 +390,12 @@ async def _create(
     saved = to_account(name, record)
     put_back_quota(saved)
     # These attributes describe an operation that was in progress at the time of the backup.
+    omitted: tuple[str, ...] = ("mailraft.rename.", UNFINISHED_ATTRIBUTE)
+    if name != snapshot.account_id:
+        # The owner of another account has not chosen these forwarding addresses.
+        omitted += (FORWARD_ATTRIBUTE,)
     attributes = {
-        key: value
-        for key, value in saved.attributes.items()
-        if not key.startswith(("mailraft.rename.", UNFINISHED_ATTRIBUTE))
+        key: value for key, value in saved.attributes.items() if not key.startswith(omitted)
     }
     if is_marked and len(attributes) < limits.ATTRIBUTES_MAX:
         attributes[UNFINISHED_ATTRIBUTE] = snapshot.account_id

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from mailraft.cluster.backup.restoring.restore import (
     restore_cluster,
 )
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.services.convert import to_attribute_records
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
 from three_nodes import run_three_nodes
@@ -76,3 +78,79 @@ async def test_logins_are_restored(tmp_path: Path) -> None:
         await client.delete_account("alice", force=True)
         await restore_account(store, CLUSTER, target, "alice")
         assert await client.check_password("alice", "geheim") == "phone"
+
+
+def back_up_alice(directory: Path, attributes: dict[str, str]) -> DirectoryStore:
+    """Return a store with one account, which has a main password and an app password."""
+    store = DirectoryStore(directory / "store", create=True)
+    shard = BackedUpShard(directory / "shard")
+    records = to_attribute_records(attributes.items())
+    creation = command_pb2.CreateAccount(account_id="alice", attributes=records)
+    shard.execute(command_pb2.Command(time_ms=START_MS, create_account=creation))
+    for name in ("", "phone"):
+        password = command_pb2.SetPassword(account_id="alice", name=name, hash=HASH)
+        shard.execute(command_pb2.Command(time_ms=START_MS, set_password=password))
+    shard.backup(store, "b-1")
+    shard.close()
+    return store
+
+
+@pytest.mark.slow
+async def test_a_resumed_cluster_restore_writes_each_password_once(tmp_path: Path) -> None:
+    """A resumed restore adds the missing passwords, and a repeated one undoes no revocation."""
+    store = back_up_alice(tmp_path, {})
+    async with (
+        run_three_nodes(tmp_path / "nodes") as cluster,
+        cluster.client() as client,
+        BackupNodeClient(cluster.map, Insecure()) as nodes,
+    ):
+        target, set_password = RestoreTarget(client, nodes), client.set_password
+
+        async def set_main_password(account_id: str, stored: str, *, name: str) -> None:
+            if name:
+                raise errors.UnavailableError("interrupted")
+            await set_password(account_id, stored)
+
+        with (
+            mock.patch.object(client, "set_password", set_main_password),
+            pytest.raises(errors.UnavailableError),
+        ):
+            await restore_cluster(store, CLUSTER, target)
+        await restore_cluster(store, CLUSTER, target)
+        assert [each.name for each in await client.list_passwords("alice")] == ["", "phone"]
+        assert not (await client.get_account("alice")).attributes
+
+        for name in ("", "phone"):
+            await client.delete_password("alice", name)
+        result = await restore_cluster(store, CLUSTER, target)
+        assert not await client.list_passwords("alice")
+        assert "may have been revoked" in result.notes[0]
+
+        # An operator may create an account before the restore reaches it.
+        await client.delete_account("alice")
+        await client.create_account("alice")
+        await restore_cluster(store, CLUSTER, target)
+        assert len(await client.list_passwords("alice")) == 2
+
+
+@pytest.mark.slow
+async def test_forwarding_is_not_restored_into_another_account(tmp_path: Path) -> None:
+    """Forwarding is restored only under the name of the account whose owner chose it."""
+    attributes = {
+        "mailraft.forward": "alice@example.net",
+        "mailraft.forward.only": "true",
+        "mailraft.forward.time_ms": "5",
+        "plan": "basic",
+    }
+    store = back_up_alice(tmp_path, attributes)
+    async with (
+        run_three_nodes(tmp_path / "nodes") as cluster,
+        cluster.client() as client,
+        BackupNodeClient(cluster.map, Insecure()) as nodes,
+    ):
+        target = RestoreTarget(client, nodes)
+        result = await restore_account(store, CLUSTER, target, "alice", into="bob")
+        assert dict((await client.get_account("bob")).attributes) == {"plan": "basic"}
+        assert result.notes == ["forwarding is not restored into another account"]
+        await restore_account(store, CLUSTER, target, "alice")
+        assert dict((await client.get_account("alice")).attributes) == attributes
