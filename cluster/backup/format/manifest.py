@@ -225,6 +225,27 @@ def list_backups(store: BackupStore, cluster_id: str = "") -> list[BackupManifes
     return sorted(manifests, key=BackupManifest.sort_key)
 
 
+def list_intact_backups(
+    store: BackupStore, cluster_id: str
+) -> tuple[list[BackupManifest], list[str]]:
+    """Return a cluster's intact manifests, oldest first, and the names of the damaged ones.
+
+    The caller must report the damaged ones. Code that deletes files must use `list_backups`,
+    because a damaged manifest may need any of them.
+    """
+    intact, damaged = [], []
+    for name in list_manifest_names(store, cluster_id):
+        try:
+            intact.append(decode(name, store.get(name)))
+        except DamagedBackupError:
+            damaged.append(name)
+    return sorted(intact, key=BackupManifest.sort_key), sorted(damaged)
+
+
+def describe_skipped_manifest(name: str) -> str:
+    return f"the manifest {name} is damaged, so that backup was skipped"
+
+
 def list_manifest_names(store: BackupStore, cluster_id: str = "") -> list[str]:
     names = store.list(format_backups_prefix(cluster_id) if cluster_id else "clusters/")
     return [name for name, _ in names if is_manifest_name(name)]

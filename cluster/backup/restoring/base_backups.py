@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import accumulate
 
-from mailraft.cluster.backup.format.manifest import BackupManifest, ShardSelector
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.manifest import (
+    BackupManifest,
+    ShardSelector,
+    describe_skipped_manifest,
+    format_backups_prefix,
+    list_intact_backups,
+)
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.time_format import format_time
@@ -20,6 +27,30 @@ class NotArchivedError(ClusterError):
     reason = "TIME_NOT_COVERED"
 
 
+def list_usable_backups(
+    store: BackupStore, cluster_id: str, *, backup: str, wants_latest: bool
+) -> tuple[list[BackupManifest], list[str]]:
+    """Return the intact manifests for a restore, oldest first, and a note for each damaged one.
+
+    Raises DamagedBackupError if no manifest is intact, or if the requested one is damaged. That is
+    the one with the ID `backup`, or else the newest one if `wants_latest` is set.
+    """
+    intact, damaged = list_intact_backups(store, cluster_id)
+    hint = "restore the file from a copy of the backup store"
+    for name in reversed(damaged):
+        if not intact or name == format_backups_prefix(cluster_id) + backup:
+            raise DamagedBackupError(f"{name} is damaged", hint)
+        # An ID begins with the time of its backup. The log after an older backup may end early,
+        # and a restore in place would then expunge the mail that only the newest backup has.
+        if wants_latest and not backup and name > intact[-1].name:
+            raise DamagedBackupError(
+                f"the newest manifest {name} is damaged",
+                f"{hint}, or use an earlier backup: specify a time with --at, or restore a "
+                f"cluster with --backup {intact[-1].id}",
+            )
+    return intact, [describe_skipped_manifest(name) for name in damaged]
+
+
 class BaseBackups:
     """The backups that contain one shard, or the successive owners of one slot.
 
@@ -28,9 +59,17 @@ class BaseBackups:
     """
 
     def __init__(
-        self, manifests: Iterable[BackupManifest], store: BackupStore, group: ShardSelector
+        self,
+        manifests: Iterable[BackupManifest],
+        store: BackupStore,
+        group: ShardSelector,
+        notes: Iterable[str] = (),
     ) -> None:
-        """Index the given manifests, which must be those of one cluster, oldest first."""
+        """Index the given manifests, which must be those of one cluster, oldest first.
+
+        `notes` describe the skipped manifests, which may be why a time cannot be restored.
+        """
+        self._error_suffix = "".join(f"; {each}" for each in notes)
         self._store, self._group = store, group
         self.manifests = [each for each in manifests if each.shard(group)]
         newest = self.manifests[-1].shard(group) if self.manifests else None
@@ -55,7 +94,7 @@ class BaseBackups:
             candidates = [each for each in candidates if self.clock_ms(each) <= at_ms]
         if not candidates:
             hint = self._suggest_time(at_ms) or "list the backups: mailraft backup list"
-            raise NotArchivedError(message, hint)
+            raise NotArchivedError(message + self._error_suffix, hint)
         return candidates[-1]
 
     def find_before(self, history: int) -> BackupManifest:
@@ -68,7 +107,8 @@ class BaseBackups:
         earlier = [each for each in self._histories if each < history]
         if not earlier:
             raise NotArchivedError(
-                f"there is no backup of {self._name} from before it lost its majority",
+                f"there is no backup of {self._name} from before it lost its majority"
+                f"{self._error_suffix}",
                 "list the backups: mailraft backup list",
             )
         return self._filter_by_history(earlier[-1])[-1]
@@ -86,7 +126,8 @@ class BaseBackups:
         until = format_time(max(log.until_ms, clock_ms))
         reason = f" ({log.stop_reason})" if log.stop_reason else ""
         return NotArchivedError(
-            f"shard {log.group} is archived only until {until}, which is before that time{reason}",
+            f"shard {log.group} is archived only until {until}, which is before that time{reason}"
+            f"{self._error_suffix}",
             self._suggest_time(at_ms) or "see how far the log is archived: mailraft backup list",
         )
 

@@ -15,7 +15,11 @@ from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.format.archive import list_segment_names, read_segment, verify_entries
 from mailraft.cluster.backup.format.chunks import decode_rows, read_chunk
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError
-from mailraft.cluster.backup.format.manifest import BackupChunk, list_backups
+from mailraft.cluster.backup.format.manifest import (
+    BackupChunk,
+    describe_skipped_manifest,
+    list_intact_backups,
+)
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.shard_map import iter_ancestors
@@ -54,7 +58,7 @@ async def repair_packs(
 ) -> PackRepairResult:
     """Find and repair the lost packs of a shard. With `read`, every cold body is verified first.
 
-    Raises MailraftError, or DamagedBackupError for a damaged manifest.
+    Raises MailraftError.
     """
     lost = (await client.check(group, read=read)).lost
     result = PackRepairResult(group, len(lost), _count_bodies(lost))
@@ -94,7 +98,9 @@ class _BodyRestorer:
 
     async def run(self, cluster_id: str) -> None:
         store, seen = self.store, set[str]()
-        for manifest in reversed(await call_store(store, list_backups, store, cluster_id)):
+        manifests, damaged = await call_store(store, list_intact_backups, store, cluster_id)
+        self.notes.extend(map(describe_skipped_manifest, damaged))
+        for manifest in reversed(manifests):
             shard = next(filter(None, map(manifest.shard, self._lineage)), None)
             indexes = sorted(index for index, _ in self.wanted)
             for chunk in shard.body_chunks if shard is not None else ():

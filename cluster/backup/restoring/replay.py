@@ -21,11 +21,10 @@ from mailraft.cluster.backup.format.manifest import (
     ShardBackup,
     ShardSelector,
     SlotOwner,
-    list_backups,
 )
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import ChildStartEntry, LogAfterBackup
-from mailraft.cluster.backup.restoring.base_backups import BaseBackups
+from mailraft.cluster.backup.restoring.base_backups import BaseBackups, list_usable_backups
 from mailraft.cluster.backup.restoring.partial_base import PartialBase
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2, record_pb2
@@ -80,6 +79,7 @@ class RestoredShard:
         self.assigned = assigned
         self._last_effects: Effects = ()
         self.partial = partial  # This is None if the whole base backup was loaded.
+        self.notes: list[str] = []  # These name the damaged manifests that were skipped.
         self._machine = MailStateMachine()
 
     @property
@@ -170,7 +170,10 @@ def reconstruct_shard(
 
     Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """
-    bases = BaseBackups(list_backups(store, cluster_id), store, group)
+    manifests, notes = list_usable_backups(
+        store, cluster_id, backup=backup, wants_latest=at_ms is None and not before_history
+    )
+    bases = BaseBackups(manifests, store, group, notes)
     base = bases.find_before(before_history) if before_history else bases.find_at(at_ms, backup)
     trust, settled = True, False
     while True:
@@ -191,6 +194,7 @@ def reconstruct_shard(
                     raise DamagedBackupError(
                         f"shard {log.group} was split, but the archive lacks the new shard"
                     )
+                restored.notes = notes
                 yield restored
                 return
         trust, settled = _reaches_next_backup(store, bases, base, group, scratch_directory), True

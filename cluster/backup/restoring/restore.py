@@ -20,7 +20,7 @@ from mailraft.accounts.shares.private_mailboxes import describe_exposure
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
-from mailraft.cluster.backup.format.manifest import SlotOwner, list_backups, list_manifest_names
+from mailraft.cluster.backup.format.manifest import SlotOwner, list_manifest_names
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import (
@@ -34,7 +34,7 @@ from mailraft.cluster.backup.restoring.account_writer import (
     preview_new_account,
     write_account,
 )
-from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError, list_usable_backups
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
 from mailraft.cluster.backup.restoring.logins import has_saved_passwords, restore_logins
 from mailraft.cluster.backup.restoring.names import SavedNames
@@ -146,7 +146,8 @@ async def restore_account(
     async with enter_store(store, reconstruction) as shard:
         snapshot = await call_store(store, read_account, shard, account_id)
         if snapshot is None:
-            raise AccountAbsentAtTimeError(f"account {account_id!r} did not exist at that time")
+            message = f"account {account_id!r} did not exist at that time"
+            raise AccountAbsentAtTimeError("; ".join([message, *shard.notes]))
         source = BackupSnapshotSource(snapshot, mailbox)
         await call_store(store, snapshot.load)
         same_cluster = target.map.cluster_id == cluster_id
@@ -164,7 +165,8 @@ async def restore_account(
             is_partial=mailbox is not None,
         )
         if live is None and dry_run:
-            return await preview_new_account(source, name, policy, with_subjects=True)
+            result = await preview_new_account(source, name, policy, with_subjects=True)
+            return replace(result, notes=[*shard.notes, *result.notes])
         has_logins = PASSWORDS.get_treatment(policy.operation) is not Treatment.SKIP
         is_new, notes = live is None, []
         live = live or await _create(
@@ -187,7 +189,7 @@ async def restore_account(
         notes += describe_exposure(live) if result.appended else []
         if result.mailboxes or not same:
             notes += await call_store(store, describe_omitted_rights, snapshot)
-        return replace(result, notes=[*result.notes, *notes])
+        return replace(result, notes=[*shard.notes, *result.notes, *notes])
 
 
 async def restore_cluster(
@@ -240,6 +242,7 @@ async def restore_cluster(
                 await target.cold.flush()
                 totals.cold = target.cold.moved
             names.add_shard(shard)
+            totals.notes += [each for each in shard.notes if each not in totals.notes]
             totals.shards += 1
             totals.clock_ms = max(totals.clock_ms, shard.clock_ms)
     if not dry_run:
@@ -264,9 +267,10 @@ def read_settings(
 
     Raises DamagedBackupError.
     """
+    usable, _ = list_usable_backups(store, cluster_id, backup=backup, wants_latest=at_ms is None)
     manifests = [
         each
-        for each in list_backups(store, cluster_id)
+        for each in usable
         if each.id == backup or (not backup and (at_ms is None or each.began_ms <= at_ms))
     ]
     if not manifests or not manifests[-1].settings:

@@ -198,12 +198,15 @@ def list_(
     Example: mailraft backup list --store /srv/backup
     """
     from mailraft.cluster.backup.format.archive import read_head
-    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.format.manifest import (
+        describe_skipped_manifest,
+        list_intact_backups,
+    )
     from mailraft.cluster.cli.describe import format_size
 
     with report_errors(output):
         backup_store, cluster_id = open_store(store, of, key_file)
-        manifests = list_backups(backup_store, cluster_id)
+        manifests, damaged = list_intact_backups(backup_store, cluster_id)
         heads = read_head(backup_store, cluster_id)
     until_ms = min((each.time_ms for each in heads.values()), default=0)
     document = {
@@ -228,6 +231,10 @@ def list_(
     emit(output, document, headers, rows)
     if output is Output.TABLE:
         typer.echo(f"archived until {format_time(until_ms) if until_ms else '-'}")
+    for name in damaged:
+        print_text(describe_skipped_manifest(name), err=True)
+    if damaged:
+        raise typer.Exit(ExitCode.FAILED)
 
 
 @app.command()

@@ -184,13 +184,13 @@ async def restore_cluster(
 
     Example: mailraft restore cluster --store /srv/backup
     """
-    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.format.manifest import list_intact_backups
     from mailraft.cluster.backup.restoring import restore
     from mailraft.cluster.cli.describe import format_size
 
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
-    manifests = await asyncio.to_thread(list_backups, backup_store, cluster_id)
+    manifests, _ = await asyncio.to_thread(list_intact_backups, backup_store, cluster_id)
     async with _open_target(session) as target:
         restore.check_different_cluster(target, cluster_id)
         settings = await asyncio.to_thread(
