@@ -331,7 +331,7 @@ async def _restore_one(
     if dry_run:
         return await preview_new_account(source, name, policy, with_subjects=False)
     account = await _find_account(target.client, name)
-    # Only an account that a restore has created has a restore epoch.
+    # Only an account that a restore has created, or a later one of its name, has a restore epoch.
     was_restored = account is not None and tokens.decode_incarnation(account.incarnation)[0] > 0
     if account is None:
         has_passwords = has_saved_passwords(snapshot.shard, name)

@@ -56,6 +56,7 @@ async def test_logins_are_restored(tmp_path: Path) -> None:
         BackupNodeClient(cluster.map, Insecure()) as nodes,
     ):
         target = RestoreTarget(client, nodes)
+        await client.create_account("alice")  # An operator may do this before the restore.
         await client.set_alias("taken", ["carol"])
         await restore_cluster(store, CLUSTER, target)
         assert await client.check_password("alice", "geheim") == "phone"
@@ -126,11 +127,11 @@ async def test_a_resumed_cluster_restore_writes_each_password_once(tmp_path: Pat
         assert not await client.list_passwords("alice")
         assert "may have been revoked" in result.notes[0]
 
-        # An operator may create an account before the restore reaches it.
+        # The next owner of the name must not get the passwords of the previous one.
         await client.delete_account("alice")
         await client.create_account("alice")
         await restore_cluster(store, CLUSTER, target)
-        assert len(await client.list_passwords("alice")) == 2
+        assert not await client.list_passwords("alice")
 
 
 @pytest.mark.slow
