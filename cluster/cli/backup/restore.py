@@ -149,6 +149,13 @@ async def restore_account(
     session.print_result(line, asdict(result), dry=dry_run)
     if session.output is Output.TABLE:
         _print_preview(result.preview)
+    # Messages are compared by their recorded hashes, which remain when a body is lost.
+    if (existing := result.messages - result.appended - result.deleted - len(result.damaged)) > 0:
+        print_text(
+            f"{existing} messages already exist, and a restore does not check or replace their "
+            "bodies; if one is unreadable, restore into a new account with --into",
+            err=True,
+        )
     await references.warn_of_stale(session, result.account_id)
     _report_problems(session, result.notes, result.damaged)
 

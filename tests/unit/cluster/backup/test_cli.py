@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +17,7 @@ from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.restore import read_settings
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.backup.restore import parse_time_ms
+from three_nodes import run_three_nodes
 
 
 @pytest.fixture
@@ -81,6 +83,17 @@ def test_a_wrong_store_or_time_is_a_usage_error(tmp_path: Path) -> None:
     assert (result.exit_code, "NO_BACKUP_STORE" in result.stderr) == (2, True)
     result = run("restore", "account", "alice", "--at", "yesterday", "--store", str(tmp_path))
     assert (result.exit_code, "2026-11-24T12:00:00Z" in result.stderr) == (2, True)
+
+
+@pytest.mark.slow
+async def test_a_restore_reports_unchecked_bodies(directory: Path, tmp_path: Path) -> None:
+    """`restore account` says that it does not repair the bodies of existing messages."""
+    async with run_three_nodes(tmp_path / "nodes") as cluster:
+        options = f"--store={directory}", f"--server={cluster.map.nodes[0].address}", "--insecure"
+        for exists in (False, True):
+            result = await asyncio.to_thread(run, "restore", "account", "alice", *options)
+            assert result.exit_code == 0, result.output
+            assert ("1 messages already exist" in result.stderr) == exists
 
 
 def test_a_time_without_a_zone_is_utc() -> None:
