@@ -11,10 +11,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from mailraft.accounts.logins.import_state import PasswordImportState
 from mailraft.accounts.logins.passwd_file import PasswdEntry
 from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient, Consistency
 from mailraft.passwords import hashes as passwords
+from mailraft.v1.account_pb2 import Account
 from mailraft.wire import errors, feature_levels, limits
 
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.
@@ -42,6 +44,7 @@ class AccountImportReport:
     """The result of importing a passwd-file."""
 
     passwords: int = 0
+    unchanged: int = 0  # These passwords were imported by an earlier run.
     created: list[str] = field(default_factory=list)
     refused: list[LineRemark] = field(default_factory=list)
     # Lines that were handled as Dovecot handles them, but in a way that may surprise the operator.
@@ -53,7 +56,15 @@ class AccountImportReport:
 class AccountImport:
     """One run of `mailraft account import`."""
 
-    def __init__(self, client: AsyncClient, *, create: bool, dry_run: bool) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        *,
+        create: bool,
+        dry_run: bool,
+        state: PasswordImportState | None = None,
+    ) -> None:
+        self._state = state
         self._client, self._create, self._dry_run = client, create, dry_run
         self._report = AccountImportReport()
         self._level = feature_levels.FIRST
@@ -85,7 +96,7 @@ class AccountImport:
 
     async def _choose_account(self, user: str) -> str:
         """Return the account with exactly this name if it exists, or else the lower-case name."""
-        return user if user == user.lower() or await self._exists(user) else user.lower()
+        return user if user == user.lower() or await self._find_account(user) else user.lower()
 
     async def _import(self, entry: PasswdEntry, account: str) -> None:
         if entry.error:
@@ -96,14 +107,21 @@ class AccountImport:
         elif self._disables(entry) and entry.password:
             with suppress(ValueError):  # The lock matters more than a hash that cannot be used.
                 stored = self._convert_password(entry)
-        exists = await self._exists(account)
+        existing = await self._find_account(account)
+        exists = existing is not None
         if exists:
             await self._check_existing(entry, account)
         else:
             await self._check_new(account)
+        # Writing the same password again would undo a later rehash, change or deletion.
+        state, password = self._state, entry.password if stored else ""
+        is_unchanged = bool(state and existing and state.is_imported(existing, password))
         if not self._dry_run:
-            await self._write(entry, account, stored, exists=exists)
-        self._report.passwords += bool(stored)
+            await self._write(entry, account, "" if is_unchanged else stored, exists=exists)
+            if state and (written := existing or await self._find_account(account)):
+                state.record(written, password)
+        self._report.passwords += bool(stored) and not is_unchanged
+        self._report.unchanged += bool(stored) and is_unchanged
         if not exists:
             self._report.created.append(account)
             self._report.warnings += await self._new_names.check_account(account)
@@ -165,12 +183,11 @@ class AccountImport:
         if stored:
             await self._client.set_password(account, stored)
 
-    async def _exists(self, account: str) -> bool:
+    async def _find_account(self, account: str) -> Account | None:
         try:
-            await self._client.get_account(account, consistency=Consistency.LINEARIZABLE)
+            return await self._client.get_account(account, consistency=Consistency.LINEARIZABLE)
         except errors.AccountNotFoundError:
-            return False
-        return True
+            return None
 
     def _add_notice(self, entry: PasswdEntry, text: str) -> None:
         self._report.notices.append(LineRemark(entry.line, entry.user, text))

@@ -102,10 +102,16 @@ async def import_(
     Example: mailraft account import /etc/dovecot/users --create
     """
     from mailraft.accounts.logins import passwd_file
+    from mailraft.accounts.logins.import_state import PasswordImportState
     from mailraft.accounts.logins.importing import AccountImport
 
     entries = passwd_file.parse(file.read_bytes())
-    report = await AccountImport(session.client, create=create, dry_run=dry_run).run(entries)
+    state = PasswordImportState(file)
+    importer = AccountImport(session.client, create=create, dry_run=dry_run, state=state)
+    try:
+        report = await importer.run(entries)
+    finally:
+        print_warnings(state.save(dry_run=dry_run))
     document = {
         "passwords": report.passwords,
         "left": [each._asdict() for each in report.refused],
@@ -117,6 +123,12 @@ async def import_(
     if session.output is Output.TABLE:
         for line, account, reason in sorted([*report.refused, *report.notices]):
             print_text(": ".join(filter(None, (f"line {line}", account, reason))), err=True)
+        if report.unchanged:
+            print_text(
+                f"{report.unchanged} passwords were not imported again, because they have not "
+                f"changed in the file; to import them, delete {state.path}",
+                err=True,
+            )
     print_warnings(report.warnings)
     if report.refused:
         raise typer.Exit(ExitCode.FAILED)

@@ -356,3 +356,23 @@ def test_resolve_says_when_it_assumes_a_domain(admin: Admin) -> None:
         "resolve", "anna@example.com", "--domain", "example.org", status=ExitCode.NOT_FOUND
     )
     assert "not one of the local domains (example.org)" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("field", [HASH, "{PLAIN}geheim"])
+def test_repeated_import_applies_only_changed_passwords(admin: Admin, field: str) -> None:
+    """An unchanged line undoes neither a change nor a deletion of the password."""
+    admin.import_(f"ann:{field}", "--create")
+    admin.client.set_password("ann", passwords.hash_password("changed"))
+    assert "1 passwords were not imported again" in admin.import_(f"ann:{field}").stderr
+    assert admin.can_log_in("ann", "changed")
+    admin.client.delete_password("ann")
+    admin.import_(f"ann:{field}")
+    assert not admin.client.list_passwords("ann")
+    admin.client.delete_account("ann")
+    admin.import_(f"ann:{field}", "--create")
+    assert admin.can_log_in("ann")
+    admin.import_("ann:{PLAIN}new")
+    assert admin.can_log_in("ann", "new")
+    admin.file.with_name("users.import.json").write_text("[")
+    assert "cannot be read" in admin.import_(f"ann:{field}", status=ExitCode.USAGE).stderr
