@@ -40,6 +40,8 @@ class MessageChange:
     # These are the keywords for copies that already exist, by message id.
     copy_keywords: dict[str, tuple[str, ...]] = field(default_factory=dict)
     move_to: MailboxRef | None = None
+    # If `move_to` already holds a copy, the move only has to expunge the original.
+    is_already_copied: bool = False
     is_discarded: bool = False
     ignored_actions: list[str] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
@@ -106,14 +108,14 @@ async def apply_changes(
     for change in changes:
         if change.keywords:
             flagged[change.keywords].append(change.uid)
-        if change.move_to is not None:
+        if change.move_to is not None and not change.is_already_copied:
             moves[change.move_to].append(change.uid)
     for keywords, uids in flagged.items():
         await write_once(client.modify_keywords, account_id, _select(source, uids), add=keywords)
     for mailbox, uids in moves.items():
         await write_once(client.move_messages, account_id, _select(source, uids), mailbox.target)
-    if discarded := [change.uid for change in changes if change.is_discarded]:
-        await write_once(client.expunge_messages, account_id, _select(source, discarded))
+    if expunged := [each.uid for each in changes if each.is_discarded or each.is_already_copied]:
+        await write_once(client.expunge_messages, account_id, _select(source, expunged))
 
 
 async def _make_copies(

@@ -13,6 +13,7 @@ from typing import Final
 
 from mailraft.accounts.addresses.resolver import LocalRecipient
 from mailraft.client import AsyncClient, Consistency, MessageView, errors, paths
+from mailraft.client.calls import INBOX_ID
 from mailraft.gateway.filtering.dry_run import guess_envelope
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
 from mailraft.gateway.filtering.mailboxes import (
@@ -188,6 +189,7 @@ class StoredMailFilter:
             change.keywords = kept.keywords
         elif not change.errors:
             change.move_to, change.keywords = destinations.popitem()[1]
+            await self._reuse_copy(change, message, change.move_to, index)
         for destination in destinations.values():
             is_new = destination.mailbox.target == _get_placeholder(destination.mailbox.path)
             existing = None if is_new else await index.find(destination.mailbox, message)
@@ -196,6 +198,45 @@ class StoredMailFilter:
             elif missing := tuple(each for each in destination.keywords if each not in existing[1]):
                 capacity = limits.KEYWORDS_PER_MESSAGE_MAX - len(existing[1])
                 change.copy_keywords |= {existing[0]: missing[:capacity]} if capacity else {}
+
+    async def _reuse_copy(
+        self,
+        change: MessageChange,
+        message: message_pb2.Message,
+        mailbox: MailboxRef,
+        index: StoredCopyIndex,
+    ) -> None:
+        """Complete a move with the copy that its destination already holds, if there is one."""
+        is_new = mailbox.target == _get_placeholder(mailbox.path)
+        if is_new or (existing := await index.find(mailbox, message)) is None:
+            return
+        # The original will be expunged, so the index, which may be out of date, is not enough.
+        page = await self._client.get_messages(
+            self._account.account_id, [existing[0]], view=MessageView.ENVELOPE, consistency=_LEVEL
+        )
+        mailbox_id = INBOX_ID if mailbox == INBOX else mailbox.target
+        for copy in page.messages:
+            mailbox_ids = {each.mailbox_id for each in copy.memberships if not each.deleted}
+            missing = sorted({*message.keywords, *change.keywords}.difference(copy.keywords))
+            if (
+                mailbox_id in mailbox_ids
+                and self.source.id not in mailbox_ids
+                and len(copy.keywords) + len(missing) <= limits.KEYWORDS_PER_MESSAGE_MAX
+                and await self._has_same_content(message, copy)
+            ):
+                change.is_already_copied, change.keywords = True, ()
+                change.copy_keywords |= {copy.id: tuple(missing)} if missing else {}
+
+    async def _has_same_content(
+        self, message: message_pb2.Message, copy: message_pb2.Message
+    ) -> bool:
+        if message.blob_id == copy.blob_id:
+            return True
+        try:
+            raw = await self._read(message, message.size_bytes)
+            return raw == await self._read(copy, copy.size_bytes)
+        except (errors.MessageNotFoundError, errors.BlobCorruptError):
+            return False
 
     async def _find_mailbox(self, action: Store, change: MessageChange) -> MailboxRef | None:
         """Return the mailbox of an action, or record why there is none."""

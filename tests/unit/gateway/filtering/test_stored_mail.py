@@ -142,3 +142,24 @@ async def test_a_delivered_message_is_not_its_own_duplicate(node):
         await gateway.send(make_message(), user.address)
     await run_script(user, script, allows_discard=True)
     assert await user.count_messages() == {"INBOX": 1, "A": 1}
+
+
+async def test_a_move_reuses_the_copy_of_an_earlier_run(node):
+    """A run that could only copy a message is completed without a duplicate or a lost flag."""
+    user = await create_user(node, "hello")
+    script = 'fileinto "Missing"; fileinto "B";'
+    await run_script(user, script)
+    await run_script(user, 'addflag "later";')
+    await node[1].create_mailbox(user.name, "Missing")
+    await run_script(user, script)
+    assert await user.count_messages() == {"Missing": 1, "B": 1}
+    assert await list_keywords(user, "B") == [["later"]]
+
+
+async def test_a_move_keeps_a_message_with_another_body(node):
+    """A message with the same header and size does not replace the one that is moved."""
+    user = await User.create(node[1], mailboxes=["A"])
+    for body in (b"one", b"two"):
+        await node[1].append(user.name, [b"Message-ID: <1@example.org>\r\n\r\n" + body])
+        await run_script(user, 'fileinto "A";')
+    assert await user.count_messages() == {"A": 2}
