@@ -83,7 +83,7 @@ class Importer:
         `expunge` removes the messages that are no longer in the source. `keep_uids` preserves the
         UIDs of the source. `again` reimports the messages that were expunged from the account.
         `scripts` and `document_file` are imported before the mail, which may take hours.
-        `uidl_options` replace those of earlier runs, and require that UIDs are preserved.
+        `uidl_options` update those of earlier runs, and require that UIDs are preserved.
         """
         account, only_mailbox = self._account, None
         if self._mailbox:
@@ -253,7 +253,7 @@ class _SourceReader:
         target.check_uid(message.uid, previous.uid)
         current = replace(previous, keywords=message.keywords, deleted=message.deleted)
         if current != previous:
-            self._report.changed += 1
+            self._report.changed += _get_visible_state(previous) != _get_visible_state(current)
             self._pending.changes.append((previous, current))
 
     def _queue_new(self, message: SourceMessage, target: TargetMailbox) -> None:
@@ -334,7 +334,7 @@ class _SourceReader:
 
 
 def _get_visible_state(record: ImportRecord) -> tuple[object, ...]:
-    return record.mailbox_id, record.keywords, record.deleted
+    return record.mailbox_id, record.fold_keywords(), record.deleted
 
 
 def check_size(raw: bytes, max_bytes: int) -> bytes:

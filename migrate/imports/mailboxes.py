@@ -91,8 +91,21 @@ class MailboxMapper:
             )
         role = infer_role(path) if folder.role is None else folder.role
         mailbox = self._existing.get(path) or await self._create(path, role, folder.subscribed)
+        await self._update_subscription(folder, mailbox)
         keeps_uids = self._keep_uids and await self._adopt_uid_validity(folder, mailbox)
         self._targets[folder.path] = TargetMailbox(folder, mailbox.id, mailbox.uid_next, keeps_uids)
+
+    async def _update_subscription(
+        self, folder: SourceFolder, mailbox: mailbox_pb2.Mailbox
+    ) -> None:
+        """Apply a subscription only if it has changed in the source, to keep the user's changes."""
+        account, subscribed = self._account, folder.subscribed
+        previous = account.state.get_subscription(folder.path)
+        if previous == subscribed:
+            return
+        if previous is not None and mailbox.subscribed != subscribed:
+            await self._client.update_mailbox(account.name, mailbox.id, subscribed=subscribed)
+        account.state.save_subscription(folder.path, subscribed=subscribed)
 
     async def _create(
         self, path: tuple[str, ...], role: MailboxRole, subscribed: bool

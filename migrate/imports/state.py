@@ -52,6 +52,13 @@ _DOCUMENT_TABLE = """
 _UIDL_TABLE = """
     CREATE TABLE IF NOT EXISTS uidl (target INTEGER PRIMARY KEY, format TEXT, reuse_xuidl INTEGER)
 """
+# This table is new in version 0.6.0. It holds the subscription that each folder last had in the
+# source.
+_SUBSCRIPTION_TABLE = """
+    CREATE TABLE IF NOT EXISTS subscription (
+        target INTEGER, folder TEXT, subscribed INTEGER, PRIMARY KEY (target, folder)
+    )
+"""
 PAGE_SIZE = 500
 COPIES_MAX = 64  # The most copies of one message that are examined.
 
@@ -67,7 +74,7 @@ class UidlOptions(NamedTuple):
     """
 
     uidl_format: str = ""
-    reuse_xuidl: bool = False
+    reuse_xuidl: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +96,10 @@ class ImportRecord:
     original_id: str = ""
     received_ms: int | None = None
     uid: int = 0
+
+    def fold_keywords(self) -> frozenset[str]:
+        """Return the keywords in lower case, in which the store compares them."""
+        return frozenset(map(str.lower, self.keywords))
 
 
 class ImportState:
@@ -131,6 +142,7 @@ class ImportState:
             [head] = state._db.execute("UPDATE head SET run = run + 1 RETURNING *").fetchall()
             state._db.execute(_DOCUMENT_TABLE)
             state._db.execute(_UIDL_TABLE)
+            state._db.execute(_SUBSCRIPTION_TABLE)
         except sqlite3.OperationalError as error:
             state.close()
             raise SettingsError(
@@ -221,7 +233,15 @@ class ImportState:
         return bool(self._db.execute(query, (self._target,)).fetchone()[0])
 
     def save_uidl_options(self, options: UidlOptions) -> None:
-        """Record how this and all later runs for this destination determine POP3 UIDLs."""
+        """Record how this and all later runs for this destination determine POP3 UIDLs.
+
+        An option that is not specified keeps its earlier value.
+        """
+        saved = self.get_uidl_options()
+        options = UidlOptions(
+            options.uidl_format or saved.uidl_format,
+            saved.reuse_xuidl if options.reuse_xuidl is None else options.reuse_xuidl,
+        )
         self._db.execute("INSERT OR REPLACE INTO uidl VALUES (?, ?, ?)", (self._target, *options))
 
     def get_uidl_options(self) -> UidlOptions:
@@ -229,6 +249,17 @@ class ImportState:
         query = "SELECT format, reuse_xuidl FROM uidl WHERE target = ?"
         row = self._db.execute(query, (self._target,)).fetchone()
         return UidlOptions(row[0], bool(row[1])) if row else UidlOptions()
+
+    def get_subscription(self, folder: Sequence[str]) -> bool | None:
+        """Return whether a source folder was subscribed in the last run, or None if unknown."""
+        query = "SELECT subscribed FROM subscription WHERE target = ? AND folder = ?"
+        row = self._db.execute(query, (self._target, json.dumps(folder))).fetchone()
+        return bool(row[0]) if row else None
+
+    def save_subscription(self, folder: Sequence[str], *, subscribed: bool) -> None:
+        """Record whether a folder is subscribed in the source."""
+        insert = "INSERT OR REPLACE INTO subscription VALUES (?, ?, ?)"
+        self._db.execute(insert, (self._target, json.dumps(folder), subscribed))
 
     def record_mailbox(self, mailbox_id: str) -> None:
         self._db.execute("INSERT INTO made VALUES (?, ?)", (self._target, mailbox_id))

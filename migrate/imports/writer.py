@@ -100,8 +100,8 @@ class ImportWriter:
         records = self._state.find_by_original_id(record.original_id)
         if target.folder.path and any(each.mailbox_id == target.id for each in records):
             return None
-        same = (record.digest, record.keywords)
-        return next((each for each in records if (each.digest, each.keywords) == same), None)
+        same = (record.digest, record.fold_keywords())
+        return next((each for each in records if (each.digest, each.fold_keywords()) == same), None)
 
     async def _append(
         self, target: TargetMailbox, new: list[Arrival], *, any_uid: bool = False
@@ -183,9 +183,7 @@ class ImportWriter:
         )
         marks: defaultdict[tuple[str, bool], list[ImportRecord]] = defaultdict(list)
         for before, current in changes:
-            old_keywords, new_keywords = (
-                frozenset(map(str.lower, each.keywords)) for each in (before, current)
-            )
+            old_keywords, new_keywords = before.fold_keywords(), current.fold_keywords()
             if old_keywords != new_keywords:
                 keywords[new_keywords - old_keywords, old_keywords - new_keywords].append(current)
             if before.deleted != current.deleted:

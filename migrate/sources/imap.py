@@ -225,7 +225,7 @@ class ImapSource:
             elif sizes[uid] > UPLOAD_MAX_BYTES:
                 yield SkippedItem(location, f"larger than {UPLOAD_MAX_BYTES} bytes")
             else:
-                flags = {each.decode("latin-1").lower() for each in fetched.get(b"FLAGS", ())}
+                flags = {each.decode("latin-1") for each in fetched.get(b"FLAGS", ())}
                 received = fetched.get(b"INTERNALDATE")
                 yield SourceMessage(
                     folder,
@@ -234,7 +234,7 @@ class ImapSource:
                     read=partial(self._read, name, uid, sizes),
                     size_bytes=sizes[uid],
                     keywords=tuple(sorted(_to_keywords(flags))),
-                    deleted="\\deleted" in flags,
+                    deleted="\\deleted" in map(str.lower, flags),
                     received_ms=int(received.timestamp() * 1000) if received else None,
                     uid=uid,
                     original_id=_get_original_id(fetched),
@@ -463,8 +463,9 @@ def _search(client: IMAPClient, first: int, last: int) -> list[int]:
 
 def _to_keywords(flags: set[str]) -> set[str]:
     """Convert IMAP flags to keywords, dropping Recent and other server-specific system flags."""
-    own = {each for each in flags if each.startswith("\\") and each not in _KEYWORDS}
-    return {_KEYWORDS.get(each) or to_keyword(each) for each in flags - own}
+    own = {each for each in flags if each.startswith("\\") and each.lower() not in _KEYWORDS}
+    keywords = (_KEYWORDS.get(each.lower()) or to_keyword(each) for each in sorted(flags - own))
+    return set({each.lower(): each for each in keywords}.values())
 
 
 def _get_original_id(fetched: dict[bytes, Any]) -> str:

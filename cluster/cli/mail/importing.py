@@ -106,7 +106,7 @@ async def import_(
     ] = None,
     no_sieve: Annotated[bool, typer.Option("--no-sieve", help="Import no Sieve scripts.")] = False,
     pop3_uidl_format: SourceUidlFormatOption = "",
-    pop3_reuse_xuidl: ReuseXuidlOption = False,
+    pop3_reuse_xuidl: ReuseXuidlOption = None,
     keep_rights: Annotated[
         bool,
         typer.Option(

@@ -26,9 +26,9 @@ SourceUidlFormatOption = Annotated[
     ),
 ]
 ReuseXuidlOption = Annotated[
-    bool,
+    bool | None,
     typer.Option(
-        "--pop3-reuse-xuidl",
+        "--pop3-reuse-xuidl/--no-pop3-reuse-xuidl",
         help="Take POP3 UIDLs from X-UIDL header fields, as Dovecot does with pop3_reuse_xuidl. "
         "Requires --keep-uids; later runs do so too.",
     ),
@@ -57,11 +57,11 @@ def check_uidl_format(template: str, *, for_new_mail: bool = False) -> str:
     return template
 
 
-def build_uidl_options(template: str, reuse_xuidl: bool) -> UidlOptions | None:
+def build_uidl_options(template: str, reuse_xuidl: bool | None) -> UidlOptions | None:
     """Return the UIDL options of an import, or None if those of earlier runs apply."""
     from mailraft.migrate.imports.state import UidlOptions
 
-    if not (template or reuse_xuidl):
+    if not template and reuse_xuidl is None:
         return None
     return UidlOptions(check_uidl_format(template), reuse_xuidl)
 

@@ -235,3 +235,13 @@ async def test_restores(client, tmp_path):
         for _ in range(2):
             await restore_cluster(backups, cluster_id, RestoreTarget(other, nodes))
             assert await read(other) == before
+
+
+async def test_one_uidl_option_leaves_the_other_in_effect(client, tmp_path):
+    """A later run changes only the option that it names."""
+    source = write_maildir(tmp_path, {1: "Gguid"}, b"X-UIDL: old%d\n")
+    await run_import(client, source, keep_uids=True, uidl_options=UidlOptions("", True))
+    await run_import(client, source, uidl_options=UidlOptions("%g"))
+    assert await read_uidls(client) == ["old1"]
+    await run_import(client, source, uidl_options=UidlOptions("", False))
+    assert await read_uidls(client) == ["guid"]

@@ -77,7 +77,7 @@ def test_folder_and_message_metadata() -> None:
     ]
     three, one, two = (each for each in items if isinstance(each, SourceMessage))
     assert (three.folder, three.uid, three.keywords) == (drafts, 1, ())
-    assert (one.uid, one.keywords, one.deleted) == (3, ("$forwarded", "$seen", "travel"), False)
+    assert (one.uid, one.keywords, one.deleted) == (3, ("$Forwarded", "$seen", "Travel"), False)
     assert (two.uid, two.keywords, two.deleted) == (9, ("$answered", "$draft", "$flagged"), True)
     assert one.received_ms == two.received_ms == MARCH_MS
     assert len({each.key for each in (one, two, three)}) == 3
