@@ -95,19 +95,21 @@ async def list_accounts(
     only_disabled: bool = False,
     text: str = "",
     domains: Collection[str] | None = None,
+    shards: Collection[int] = (),
 ) -> list[account_pb2.Account]:
     """Return the accounts whose id matches a shell pattern, sorted by id.
 
     `unused_since_ms` selects those whose last login, or creation if they have none, is earlier.
     It leaves out team mailboxes, which never log in. The accounts of groups are never listed.
     With `text` or `domains`, as in `search_accounts`, only the matching accounts are read.
+    Without them, `shards` restricts the listing.
     """
     if unused_since_ms is not None:  # Without recorded logins, every account would appear unused.
         feature_levels.require(feature_levels.SESSIONS, (await client.capabilities()).feature_level)
     listing = (
         _list_matches(client, text, domains)
         if text or domains is not None
-        else client.list_accounts(page_size=limits.PAGE_SIZE_MAX)
+        else client.list_accounts(shards=list(shards), page_size=limits.PAGE_SIZE_MAX)
     )
     accounts = [
         each

@@ -12,7 +12,7 @@ from mailraft.cluster.cli.mail import bulk
 from mailraft.cluster.cli.mail.uidl_options import GatewayUidlFormatOption, check_uidl_format
 from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
-from mailraft.cluster.errors import ExitCode, SettingsError
+from mailraft.cluster.errors import ExitCode, SettingsError, UnreachableError
 from mailraft.migrate.files import (
     HIDDEN_INDEX_NAME,
     INDEX_NAME,
@@ -23,6 +23,8 @@ from mailraft.wire import errors
 
 if TYPE_CHECKING:
     from mailraft.migrate.exports.exporter import ExportReport
+
+_UNAVAILABLE = (errors.UnavailableError, errors.TimedOutError, UnreachableError)
 
 
 @client_command
@@ -80,10 +82,11 @@ async def export(
         raise SettingsError(
             "specify either an account or --all", "mailraft mail export ACCOUNT FOLDER"
         )
-    if every:
-        accounts = await bulk.list_matching_accounts(session, "*")
-    elif pattern is not None:
-        accounts = await bulk.require_accounts(session, pattern)
+    unavailable_shards: list[str] = []
+    if pattern is not None:
+        accounts, unavailable_shards = await _list_available_accounts(session, pattern)
+        if not (every or accounts or unavailable_shards):
+            raise bulk.NoMatchingAccountError(pattern)
     per_account = pattern is not None or len(accounts or []) > 1
     if per_account and any((folder / name).exists() for name in (INDEX_NAME, HIDDEN_INDEX_NAME)):
         raise SettingsError(
@@ -91,27 +94,57 @@ async def export(
         )
     reports: dict[str, ExportReport] = {}
     lacking = 0  # The number of accounts that lack the mailbox.
+    unavailable = consecutive = 0
     for account in accounts or []:
+        if consecutive >= bulk.UNAVAILABLE_ACCOUNTS_MAX:
+            reports[account] = ExportReport(skipped=["not tried, because a server is unavailable"])
+            continue
         directory = folder / format_account_directory(account) if per_account else folder
         try:
             await session.client.get_account(account)  # Fail before creating a directory.
             target = open_target(directory, format_, dry_run=dry_run)
             exporter = Exporter(session.client, account, target, mailbox, uidl_format=uidl_format)
             reports[account] = await exporter.run()
-        except (SettingsError, errors.AccountNotFoundError) as error:
-            if not per_account:
-                raise
-            reports[account] = ExportReport(skipped=[error.message])
+            consecutive = 0
         except errors.MailboxNotFoundError:
-            if not per_account:
-                raise
             lacking += 1
             reports[account] = ExportReport(notes=[f"the account has no mailbox {mailbox}"])
             if lacking == len(accounts or []):
                 raise
+        except (SettingsError, UnreachableError, errors.MailraftError) as error:
+            if not per_account:
+                raise
+            reports[account] = ExportReport(skipped=[error.message])
+            unavailable += isinstance(error, _UNAVAILABLE)
+            consecutive += isinstance(error, _UNAVAILABLE)
     if dry_run:
         print_dry_run_notice(session.output)
     _print_reports(session, reports, per_account=per_account)
+    _exit_if_incomplete(session, reports, unavailable_shards, is_temporary=bool(unavailable))
+
+
+async def _list_available_accounts(
+    session: CommandSession, pattern: str
+) -> tuple[list[str], list[str]]:
+    """Return the accounts that match a pattern, and the shards that could not be listed."""
+    from mailraft.accounts.management import list_accounts
+
+    try:
+        return await bulk.list_matching_accounts(session, pattern), []
+    except _UNAVAILABLE:
+        accounts, unavailable = set[str](), []
+        shards = (await session.client.cluster_map()).shards
+        for shard in shards:
+            try:
+                listed = await list_accounts(session.client, pattern, shards=[shard.id])
+                accounts.update(each.account_id for each in listed)
+            except _UNAVAILABLE:
+                unavailable.append(f"s{shard.id}")
+        if len(unavailable) == len(shards):
+            raise
+    if not unavailable:  # Only a listing of all shards is complete during a split.
+        return await bulk.list_matching_accounts(session, pattern), []
+    return sorted(accounts), unavailable
 
 
 def _print_reports(
@@ -131,6 +164,23 @@ def _print_reports(
     headers = ("ACCOUNT", "FOUND", "EXPORTED", "BEFORE", "CHANGED", "REMOVED", "SKIPPED")
     rows = [(*list(each.values())[: len(headers) - 1], len(each["skipped"])) for each in documents]
     emit(session.output, {"accounts": documents} if per_account else documents[0], headers, rows)
+
+
+def _exit_if_incomplete(
+    session: CommandSession,
+    reports: dict[str, ExportReport],
+    unavailable_shards: list[str],
+    *,
+    is_temporary: bool,
+) -> None:
+    if unavailable_shards:
+        fail(
+            session.output,
+            "SKIPPED",
+            f"the accounts of unavailable shards were skipped: {', '.join(unavailable_shards)}",
+            "run the command again when the shards are available",
+            ExitCode.UNAVAILABLE,
+        )
     if skipped := sum(len(each.skipped) for each in reports.values()):
         hint = "they are listed above"
         fail(
@@ -138,5 +188,5 @@ def _print_reports(
             "SKIPPED",
             f"{skipped} messages or accounts were skipped",
             hint,
-            ExitCode.FAILED,
+            ExitCode.UNAVAILABLE if is_temporary else ExitCode.FAILED,
         )

@@ -448,3 +448,60 @@ def test_mailbox_expiry_is_set_and_shown(store: Store) -> None:
     ):
         store.run(*command, *arguments.split())
         assert store.run("mailbox", "expiry", "anna").stdout.split()[-2:] == shown.split()
+
+
+@pytest.mark.slow
+def test_export_continues_after_an_unavailable_account(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An unavailable account or shard is named, and the other accounts are exported."""
+    store.add("ann", INBOX=["one"])
+    store.add("bob", INBOX=["two"])
+    get_account, list_accounts = AsyncClient.get_account, AsyncClient.list_accounts
+    cluster_map = store.client.cluster_map()
+    cluster_map.shards.add(id=99)
+
+    async def fail_for_ann(client: AsyncClient, account: str, **args: Any) -> Any:
+        if account == "ann":
+            raise errors.NoLeaderError("no leader")
+        return await get_account(client, account, **args)
+
+    def fail_for_shard(client: AsyncClient, **args: Any) -> Any:
+        if 99 in (args.get("shards") or [99]):
+            raise errors.NoLeaderError("no leader")
+        return list_accounts(client, **args)
+
+    async def get_map(_: AsyncClient) -> Any:
+        return cluster_map
+
+    monkeypatch.setattr(AsyncClient, "get_account", fail_for_ann)
+    result = store.run("mail", "export", "--all", tmp_path / "a", status=ExitCode.UNAVAILABLE)
+    assert "skipped ann: no leader" in result.stderr
+    assert [each.name for each in (tmp_path / "a").iterdir()] == ["bob"]
+    monkeypatch.setattr(AsyncClient, "get_account", get_account)
+    monkeypatch.setattr(AsyncClient, "list_accounts", fail_for_shard)
+    monkeypatch.setattr(AsyncClient, "cluster_map", get_map)
+    result = store.run("mail", "export", "--all", tmp_path / "b", status=ExitCode.UNAVAILABLE)
+    assert "s99" in result.stderr
+    assert sorted(each.name for each in (tmp_path / "b").iterdir()) == ["ann", "bob"]
+
+
+@pytest.mark.slow
+def test_repeated_import_follows_subscriptions(store: Store, tmp_path: Path) -> None:
+    """A subscription that has changed in the source is applied, and the user's changes stay."""
+    store.add("ann")
+    source = tmp_path / "Maildir"
+    for folder in ("", ".A", ".B", ".C"):
+        for part in ("cur", "new", "tmp"):
+            (source / folder / part).mkdir(parents=True)
+
+    def import_subscriptions(names: str, *options: str) -> set[str]:
+        (source / "subscriptions").write_text("\n".join(names) + "\n")
+        store.run("mail", "import", "ann", source, *options)
+        mailboxes = store.client.list_mailboxes("ann")
+        return {each.name for each in mailboxes if each.subscribed} & set("ABC")
+
+    assert import_subscriptions("AC") == {"A", "C"}
+    store.client.update_mailbox("ann", store.client.find_mailbox("ann", "C").id, subscribed=False)
+    assert import_subscriptions("BC", "--dry-run") == {"A"}
+    assert import_subscriptions("BC") == {"B"}
