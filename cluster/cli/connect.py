@@ -31,8 +31,8 @@ ServerOption = Annotated[
         "--server",
         envvar="MAILRAFT_SERVER",
         metavar="HOST:PORT",
-        help="Address of a router or node. Default: the cluster running in ./.mailraft, or else "
-        "the cluster of `mailraft setup`.",
+        help="Address of a router or node, or several separated by commas. Default: the cluster "
+        "running in ./.mailraft, or else the cluster of `mailraft setup`.",
         show_default=False,
         rich_help_panel=COMMON_PANEL,
     ),
@@ -67,7 +67,7 @@ class ClusterConnection:
     target: str
     certs: Path | None
     name: str
-    fallbacks: tuple[str, ...] = ()  # Other nodes, if the user did not choose the target.
+    fallbacks: tuple[str, ...] = ()  # The servers to try if the target becomes unavailable.
 
     @property
     def credentials(self) -> AnyCredentials:
@@ -111,16 +111,10 @@ def resolve_connection(
         server = running.router.address
         insecure = insecure or not running.certs
         certs = certs or running.certs_folder(LOCAL_DIRECTORY)
-    try:
-        split_address(server)
-    except ValueError as error:
-        raise SettingsError(f"bad --server {server!r}: {error}") from None
+    server, *others = _order_servers(_parse_servers(server, insecure))
+    fallbacks += others
     if insecure:
-        if not is_loopback(server):
-            raise SettingsError(
-                f"--insecure is allowed only for loopback addresses, not for {server}"
-            )
-        return ClusterConnection(server, None, name)
+        return ClusterConnection(server, None, name, tuple(fallbacks))
     directory = certs or LOCAL_DIRECTORY / "certs"
     if directory.suffix == ".pem":  # An explicit certificate overrides the default for the role.
         directory, name = directory.parent, directory.stem
@@ -162,6 +156,31 @@ def find_setup_directory() -> SetupDirectory | None:
         return SetupDirectory(Path(path))
     # A command for a local cluster that is merely stopped must not reach the production cluster.
     return None if os.path.exists(LOCAL_DIRECTORY) else find_default()  # noqa: PTH110  # EACCES
+
+
+def _parse_servers(text: str, insecure: bool) -> list[str]:
+    """Return the addresses in the value of --server. Raises SettingsError if one is invalid."""
+    addresses = [each.strip() for each in text.split(",")]
+    for address in addresses:
+        try:
+            split_address(address)
+        except ValueError as error:
+            raise SettingsError(f"bad --server {address!r}: {error}") from None
+        if insecure and not is_loopback(address):
+            raise SettingsError(
+                f"--insecure is allowed only for loopback addresses, not for {address}"
+            )
+    return addresses
+
+
+def _order_servers(addresses: list[str]) -> list[str]:
+    """Return the addresses, starting with one that accepts connections if there is one."""
+    if len(addresses) == 1:
+        return addresses
+    from mailraft.cluster.setup.running_cluster import find_listening_address
+
+    listening = find_listening_address(addresses)
+    return sorted(addresses, key=lambda each: each != listening)
 
 
 def _list_nodes(directory: SetupDirectory) -> list[str]:

@@ -155,7 +155,7 @@ def _render_backup(plan: HostPlan) -> RenderedProcess:
     if backup.key_file is not None:
         options += f" --key-file {backup.key_file}"
     variables = {
-        "MAILRAFT_SERVER": plan.servers[0],
+        "MAILRAFT_SERVER": ",".join(plan.servers),
         "MAILRAFT_CERTS": f"{SETTINGS_DIRECTORY}/certs/backup.pem",
         "BACKUP_OPTIONS": options,
     }

@@ -23,7 +23,11 @@ PARALLEL_CONNECTIONS = 16
 
 def find_listening_node(cluster_map: cluster_pb2.ClusterMap) -> str | None:
     """Return the address of the first node that accepts connections, if there is one."""
-    addresses = [each.address for each in list_members(cluster_map)]
+    return find_listening_address([each.address for each in list_members(cluster_map)])
+
+
+def find_listening_address(addresses: list[str]) -> str | None:
+    """Return the first address at which a server accepts connections, if there is one."""
     if _accepts_connections(addresses[0]):
         return addresses[0]
     with ThreadPoolExecutor(PARALLEL_CONNECTIONS) as pool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -20,3 +21,13 @@ def test_a_bucket_with_a_key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert "EnvironmentFile=-/etc/mailraft/backup-s3.env" in files["mailraft-backup.service"]
     assert admin.open_bundle("mail1").manifest.backup_store == ""
     assert "expected s3://BUCKET/PREFIX" in admin.read_error("--backup=mail1:s3://backups/a b")
+
+
+def test_the_service_knows_every_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service gets the same nodes as the gateway, so it can start while one is down."""
+    admin = Administrator(tmp_path, monkeypatch)
+    admin.create(*name_hosts(1, 2, 3), "--backup=mail2:/srv/backup")
+    files = {Path(path).name: text.decode() for path, text in admin.read_bundle("mail2").items()}
+    servers = tomllib.loads(files["gateway.toml"])["server"]
+    assert len(servers.split(",")) == 3
+    assert f'MAILRAFT_SERVER="{servers}"' in files["backup.env"]
