@@ -263,7 +263,15 @@ def _print_start_instructions(
             f"{CERTIFICATE_COMMAND.format(admitted.id)}"
         )
         steps.append(f"copy ca.pem, {name}.pem and {name}.key to {directory / 'certs'}")
-    steps.append(f"start the node on its host: mailraft node --config {directory / 'node.toml'}")
+    # The unit cannot write to /etc/mailraft, against which the relative data_dir would be resolved.
+    steps.append(
+        f'for systemd, set data_dir = "/var/lib/mailraft/node-{admitted.id}", and install the '
+        f"files in /etc/mailraft, with node.toml as /etc/mailraft/node-{admitted.id}.toml"
+    )
+    steps.append(
+        f"start the node on its host: systemctl enable --now mailraft-node@{admitted.id}, or "
+        f"without systemd: mailraft node --config {directory / 'node.toml'}"
+    )
     steps.append("move replicas to it: mailraft rebalance start")
     if admitted.witness:
         steps.append("if it replaces a node: mailraft node decommission NODE")

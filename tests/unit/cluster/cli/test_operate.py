@@ -251,6 +251,9 @@ def test_node_add_writes_a_usable_configuration(fake: FakeCluster, tmp_path: Pat
     assert (values["node"], values["listen_address"]) == (4, "127.0.0.1:7404")
     assert "peer_address" not in values
     assert any("set peer_address" in line for line in result)
+    [for_systemd] = [line for line in result if "for systemd" in line]
+    assert 'data_dir = "/var/lib/mailraft/node-4"' in for_systemd
+    assert "/etc/mailraft/node-4.toml" in for_systemd
     assert mapfile.load(directory / "map.json") == fake.observation.map
     checked = CliRunner().invoke(app, ["config", "check", str(directory / "node.toml")])
     assert checked.stdout.startswith("OK node n=4 listen 127.0.0.1:7404"), checked.stderr
