@@ -222,7 +222,11 @@ def _iter_node_alarms(
             "disk-full", "has a full disk: new mail is rejected while a full replica is down"
         )
     elif report.disk_full:
-        yield alarm("disk-full", "has a full disk: it rejects new mail and accepts only deletions")
+        yield alarm(
+            "disk-full",
+            "has a full disk: its shards accept new mail only while a majority of their "
+            "replicas has free space",
+        )
     elif is_nearly_full(usage):
         yield alarm("disk-nearly-full", f"has {usage.used_ratio:.0%} of its disk used")
     if observed.has_slow_disk(node.id):

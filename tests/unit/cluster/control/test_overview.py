@@ -106,7 +106,13 @@ def test_fewer_hosts_than_replicas() -> None:
         ("damaged/2", "n2 has damaged data of which there is no other copy: a file"),
         ("repairing/2", "n2 is fetching 1 replicas again from its peers: a file"),
         ("disk-nearly-full/2", "n2 has 86% of its disk used"),
-        ("disk-full/2", "n2 has a full disk: it rejects new mail and accepts only deletions"),
+        (
+            "disk-full/2",
+            (
+                "n2 has a full disk: its shards accept new mail only while a majority of their "
+                "replicas has free space"
+            ),
+        ),
         ("clock-off/2", "n2 has a clock that is off by -11 s"),
         ("disk-slow/2", "n2 has a slow disk: a flush takes 400 ms"),
         ("node-slow/2", "n2 is slow: its event loop lags by up to 2000 ms"),
