@@ -19,6 +19,7 @@ from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.service import WorkQueue
 from mailraft.v1 import common_pb2, mailbox_pb2
+from mailraft.wire.limits import MAILBOX_DEPTH_MAX
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +76,8 @@ class LessonRecorder:
         if is_junk(source) == is_junk(target):
             return
         verdict = Verdict.SPAM if is_junk(target) else Verdict.HAM
+        if verdict is Verdict.HAM and await _is_below_trash_or_junk(client, account_id, target):
+            return
         ref = build_entry_ref(account_id, incarnation)
         for batch in batches:
             blob_ids = await _read_blob_ids(client, account_id, batch)
@@ -106,6 +109,22 @@ class LessonRecorder:
             self._metrics.lessons.labels(verdict, "not_queued").inc(dropped)
             account = {"account": self._log_name(ref.account_id)}
             log.warning("%d lessons are dropped: %s", dropped, reason, extra=account)
+
+
+async def _is_below_trash_or_junk(
+    client: AsyncClient, account_id: str, mailbox: mailbox_pb2.Mailbox
+) -> bool:
+    """Return whether an ancestor of a mailbox has the special use Trash or Junk."""
+    # The limit is needed because concurrent renames can change the hierarchy between the reads.
+    for _ in range(MAILBOX_DEPTH_MAX):
+        if not mailbox.parent_id:
+            break
+        mailbox = await client.get_mailbox(
+            account_id, mailbox.parent_id, consistency=Consistency.LEASE
+        )
+        if int(mailbox.role) in {MailboxRole.TRASH, MailboxRole.JUNK}:
+            return True
+    return False
 
 
 async def _read_blob_ids(

@@ -153,6 +153,22 @@ async def test_what_teaches(store: AsyncClient, rspamd: MockRspamd) -> None:
         assert (gateway.count("spam", "queued"), gateway.count("ham", "learned")) == (2, 2)
 
 
+@pytest.mark.parametrize("parent", ["Trash", "Junk"])
+async def test_a_parent_is_recognized_by_its_special_use(
+    store: AsyncClient, rspamd: MockRspamd, parent: str
+) -> None:
+    """Spam that is filed anywhere below a renamed Trash or Junk is not learned as ham."""
+    spam = await store.create_mailbox("alice", "Spam")
+    await store.append("alice", [NewMessage(build_message(each)) for each in (4, 5)], spam.id)
+    async with run_gateway(store, rspamd.endpoint) as gateway:
+        await gateway.run("CREATE Mail/Work", f"RENAME {parent} Mail/Unwanted")
+        await gateway.run("CREATE Mail/Unwanted/Old/May", "SELECT Spam")
+        await gateway.run("COPY 1 Mail/Unwanted/Old", "COPY 1 Mail/Unwanted/Old/May")
+        await gateway.run("COPY 2 Mail/Work")
+        await wait_until_drained(store)
+    assert rspamd.lessons == [("ham", build_message(5))]
+
+
 async def test_the_gateway_option(store: AsyncClient, rspamd: MockRspamd) -> None:
     """A complete gateway with an rspamd endpoint records and posts lessons."""
     digest = hashlib.sha256(PASSWORD.encode() + b"salt").digest() + b"salt"
