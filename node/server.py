@@ -203,7 +203,7 @@ class NodeServer:
             resources.callback(self._close_store)
             maps.restore_feature_level(self._store.feature_level)
             host = RaftHost(maps.node, seed=secrets.randbits(64), settings=options.consensus)
-            metrics = _new_metrics(options.registry)
+            self._metrics = metrics = _new_metrics(options.registry)
             self.cold_reader = ColdReader(self.cold_access, metrics.cold, now_s)
             self._runtime = runtime = Runtime(self._store, host, options.consensus, metrics)
             resources.callback(runtime.close)
@@ -624,6 +624,7 @@ class NodeServer:
                 hold_log=self.cold.reclaimer.hold_log,
                 tokens=StoreTokens(options.data_dir),
                 last_backup=last_backup,
+                on_log_read=self._metrics.backup_log_read.set_to_current_time,
             ),
             server,
         )

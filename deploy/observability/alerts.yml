@@ -141,6 +141,21 @@ groups:
         annotations:
           summary: "shard {{ $labels.shard }} counts {{ $value | humanize }} request ids; writes are rejected at 50M"
 
+      - alert: MailraftSplitStalled
+        expr: max by (shard) (mailraft_shard_splitting) > 0
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: "the split of shard {{ $labels.shard }} has not finished after 2 hours"
+
+      # A restart resets a node's gauge to 0, which must not clear the alert at once.
+      - alert: MailraftBackupBehind
+        expr: time() - max(max_over_time(mailraft_backup_log_read_timestamp_seconds[1d]) > 0) > 1800
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backup service has not read the Raft logs for {{ $value | humanizeDuration }}"
+
   - name: mailraft-certificates
     rules:
       - alert: MailraftCertificateExpiring

@@ -71,16 +71,19 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         hold_log: Callable[[GroupId, int], None] = lambda _group, _index: None,
         tokens: StoreTokens | None = None,
         last_backup: LastBackupTime | None = None,
+        on_log_read: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the service.
 
         `lag_ms` returns the current event loop lag, for throttling. `hold_log` receives the index
-        after which a backup stream reads the log.
+        after which a backup stream reads the log. `on_log_read` is called when such a read has
+        reached the end of the log.
         """
         self._node, self._lag_ms, self._hold_log = node, lag_ms, hold_log
         self._cold, self._run_in_thread = cold or ColdAccess(ColdOptions()), run_in_thread
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._tokens, self._last_backup, self._busy = tokens, last_backup, False
+        self._on_log_read = on_log_read
 
     async def ReadShard(  # noqa: N802  # the name of the RPC
         self, request: pb.ReadShardRequest, context: Context
@@ -238,6 +241,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             index = entries[-1].index
             yield pb.ReadLogResponse(entries=map(entry_to_wire, entries))
             await throttle.pace(sum(entry.size_bytes for entry in entries))
+        self._on_log_read()
         yield pb.ReadLogResponse(
             complete=True,
             time_ms=time_ms,

@@ -13,11 +13,13 @@ from typing import NamedTuple
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from mailraft.internal.v1.split_pb2 import SPLIT_PHASE_COMMITTED, SPLIT_PHASE_COPYING
 from mailraft.node.common.interfaces import get_node_number
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.disk_space import DiskSpace
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.mailstore import shard_clock
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.peers.snapshot_sender import SnapshotMetrics
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
@@ -104,6 +106,7 @@ class NodeCollector(Collector):
         yield from self._collect_shards()
         yield from self._collect_witnesses()
         yield from self._collect_request_ids()
+        yield from self._collect_splits()
         yield from self._collect_snapshots()
         yield from self._collect_disk()
         yield from self._collect_repairs()
@@ -192,6 +195,21 @@ class NodeCollector(Collector):
                 with suppress(EngineError):  # A failing disk must not hide the other metrics.
                     counted.add_metric([str(group)], shard_clock.read_request_count(replica.view))
         yield counted
+
+    def _collect_splits(self) -> Iterator[Metric]:
+        splitting = _shard_gauge(
+            "splitting",
+            "1 while a split copies the shard or waits for the replicas of the new shard. The Raft "
+            "log grows meanwhile.",
+        )
+        # Followers report too, so that an election does not restart the alert's waiting period.
+        for group, replica in self._runtime.replicas.items():
+            if group and not replica.is_witness and not replica.stopped:
+                with suppress(EngineError):
+                    phase = ownership.read_split(replica.view).phase
+                    is_splitting = phase in {SPLIT_PHASE_COPYING, SPLIT_PHASE_COMMITTED}
+                    splitting.add_metric([str(group)], int(is_splitting))
+        yield splitting
 
     def _collect_snapshots(self) -> Iterator[Metric]:
         sent = self._snapshots

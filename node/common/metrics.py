@@ -75,6 +75,12 @@ class NodeMetrics:
             "1 if this node uses the native core, 0 if it uses the Python implementation.",
             registry=registry,
         )
+        self.backup_log_read = Gauge(
+            "mailraft_backup_log_read_timestamp_seconds",
+            "Time at which the backup service last read a Raft log of this node to its end, or 0 "
+            "if it has not done so since the node started.",
+            registry=registry,
+        )
         self.flush_seconds = Histogram(
             "mailraft_flush_seconds",
             "Duration of one flush of the write-ahead log, in seconds.",

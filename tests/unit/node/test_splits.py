@@ -140,3 +140,24 @@ async def test_the_log_is_kept_while_a_commit_may_be_under_way(tmp_path):
         await split.propose(cancel=True)
         await deliver(nodes, {}, LOW, 1)
         await wait_until(lambda: nodes.store(1).log_range(1)[0] > base_index)
+
+
+async def test_the_gauge_of_an_unfinished_split(tmp_path):
+    """Each full replica reports a split for as long as the parent keeps its log."""
+    async with run_cluster(tmp_path, witness=True) as nodes:
+
+        def read_gauges(shard="1"):
+            name, labels = "mailraft_shard_splitting", {"shard": shard}
+            return [nodes.registries[n].get_sample_value(name, labels) for n in (1, 2, 3)]
+
+        assert read_gauges() == [0, 0, None]
+        split = ManualSplit(nodes)
+        await split.begin()
+        await split.wait_for_forks()
+        assert read_gauges() == [1, 1, None]
+        await split.commit()
+        split.publish()
+        await wait_until(lambda: read_gauges(str(split.child)) == [0, 0, None])
+        assert read_gauges() == [1, 1, None]
+        await split.finish()
+        assert read_gauges() == [0, 0, None]

@@ -152,3 +152,16 @@ async def test_inherited_cold_bodies_are_backed_up_and_repaired(
     result = await repair_packs(PackClient(stream.nodes), 2, stream.store, cluster_id)
     assert result.from_backup == result.lost > 0
     assert await cluster.list_mail(HIGH) == expected
+
+
+async def test_only_the_archiver_sets_the_backup_gauge(cluster, tmp_path):
+    """A single backup leaves the gauge at 0, so it cannot cause the alert for a lagging archive."""
+    name = "mailraft_backup_log_read_timestamp_seconds"
+    store = DirectoryStore(tmp_path / "store", create=True)
+    async with connect(cluster) as nodes:
+        await create(nodes, store)
+        assert cluster.registries[1].get_sample_value(name) == 0
+        archiver = LogArchiver(nodes, store, partial(create, nodes, store))
+        await archiver.begin()
+        await archiver.step()
+    assert cluster.registries[1].get_sample_value(name) > 0

@@ -101,6 +101,7 @@ def test_every_alert_is_documented() -> None:
         ("check", "rules", "alerts.yml"),
         ("check", "config", "prometheus.yml"),
         ("test", "rules", "alerts_test.yml"),
+        ("test", "rules", "alerts_long_test.yml"),
     ],
     ids=" ".join,
 )

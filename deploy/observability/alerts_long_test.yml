@@ -1,0 +1,47 @@
+# Tests for `promtool test rules` that cover long periods. They would be slow with the evaluation
+# interval of alerts_test.yml.
+rule_files:
+  - alerts.yml
+
+evaluation_interval: 1m
+
+tests:
+  - name: one split is stuck, and another finishes
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_shard_splitting{shard="1", instance="n1"}', values: "1x125"}
+      - {series: 'mailraft_shard_splitting{shard="1", instance="n2"}', values: "1x10"}
+      - {series: 'mailraft_shard_splitting{shard="2", instance="n1"}', values: "1x100 0x25"}
+    alert_rule_test:
+      - eval_time: 100m
+        alertname: MailraftSplitStalled
+        exp_alerts: []
+      - eval_time: 121m
+        alertname: MailraftSplitStalled
+        exp_alerts:
+          - exp_labels: {shard: "1", severity: warning}
+            exp_annotations: {summary: "the split of shard 1 has not finished after 2 hours"}
+
+  - name: the backup service turns to another node and stops, and that node restarts
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_backup_log_read_timestamp_seconds{instance="n1"}', values: "0 60x50"}
+      - {series: 'mailraft_backup_log_read_timestamp_seconds{instance="n2"}', values: "0+60x10 0x40"}
+    alert_rule_test:
+      - eval_time: 39m
+        alertname: MailraftBackupBehind
+        exp_alerts: []
+      - eval_time: 45m
+        alertname: MailraftBackupBehind
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "the backup service has not read the Raft logs for 35m 0s"}
+
+  - name: a cluster has no backup service
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_backup_log_read_timestamp_seconds{instance="n1"}', values: "0x35"}
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: MailraftBackupBehind
+        exp_alerts: []
