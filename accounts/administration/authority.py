@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final, Self
 
 from mailraft.common.errors import SettingsError
@@ -53,6 +53,12 @@ class AdminAuthority:
         so only a global authority covers it.
         """
         return self.domains is None or ascii_domain(MailAddress.parse(name).domain) in self.domains
+
+    def exclude_domain(self, domain: str) -> Self:
+        """Return this authority without a domain in ASCII form. A global one is unchanged."""
+        if self.domains is None:
+            return self
+        return replace(self, domains=tuple(each for each in self.domains if each != domain))
 
     def to_json(self) -> dict[str, Any]:
         """Return the form in which the authority is stored."""

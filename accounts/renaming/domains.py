@@ -95,7 +95,8 @@ async def rename_domain(
 ) -> DomainRenameResult:
     """Move all accounts and aliases to another domain, or resume an interrupted rename.
 
-    `operator` is a client that may export passwords. Raises ClusterError or MailraftError.
+    `operator` is a client that may export passwords. Admins and tokens keep the old domain unless
+    the caller revokes it, which needs the web key. Raises ClusterError or MailraftError.
     """
     plan = await _load_plan(client, old, new)
     result = await _check(client, operator or client, plan)

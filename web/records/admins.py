@@ -25,7 +25,7 @@ from mailraft.wire.name_search import WEB_ACCOUNT, is_hidden
 
 ADMINS_MAX: Final = 1_000
 _CONCURRENT_READS: Final = 16
-_POINTERS_PREFIX: Final = f"{PREFIX}admins/"
+POINTERS_PREFIX: Final = f"{PREFIX}admins/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class AdminRecords:
 
     async def list_names(self) -> Sequence[str]:
         """Return the accounts that were made admins, even if they were renamed or deleted since."""
-        pointers = await self._records.list_documents(WEB_ACCOUNT, _POINTERS_PREFIX)
+        pointers = await self._records.list_documents(WEB_ACCOUNT, POINTERS_PREFIX)
         return sorted(each.content.decode(errors="replace") for each in pointers)
 
     async def list(self) -> Sequence[AdminRecord]:
@@ -117,6 +117,10 @@ class AdminRecords:
         if pointer:
             await self._records.delete(WEB_ACCOUNT, pointer.name, pointer.etag)
 
+    async def exclude_domain(self, admin: AdminRecord, domain: str) -> None:
+        """Remove one of an admin's domains, unless the record has changed since its read."""
+        await self._write(replace(admin, authority=admin.authority.exclude_domain(domain)))
+
     async def reset_second_factor(self, account_id: str, *, dry_run: bool = False) -> None:
         """End an admin's sessions and require a new enrolment. Raises WebRecordNotFoundError."""
         if (admin := await self.find(account_id)) is None:
@@ -136,7 +140,7 @@ class AdminRecords:
 
 
 def _format_pointer_name(account_id: str) -> str:
-    return _POINTERS_PREFIX + hash_secret(account_id)  # An id may contain slashes.
+    return POINTERS_PREFIX + hash_secret(account_id)  # An id may contain slashes.
 
 
 def _describe_absence(account_id: str) -> WebRecordNotFoundError:

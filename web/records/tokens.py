@@ -14,7 +14,7 @@ from mailraft.web.records.key import hash_secret, is_same_secret
 from mailraft.web.records.store import WebRecordNotFoundError, WebRecordStore
 from mailraft.wire.name_search import WEB_ACCOUNT
 
-_TOKENS_PREFIX: Final = f"{PREFIX}tokens/"
+TOKENS_PREFIX: Final = f"{PREFIX}tokens/"
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 # The fixed prefix lets secret scanners recognize a token, and the name shows which one to revoke.
 _TOKEN: Final = re.compile(rf"mailraft_({_NAME.pattern})_[0-9a-f]{{48}}")
@@ -76,11 +76,19 @@ class ApiTokens:
     async def list(self) -> dict[str, ApiToken | None]:
         """Return all tokens by name. None stands for one that is not valid under this web key."""
         tokens = {}
-        for document in await self._records.list_documents(WEB_ACCOUNT, _TOKENS_PREFIX):
-            name = document.name.removeprefix(_TOKENS_PREFIX)
+        for document in await self._records.list_documents(WEB_ACCOUNT, TOKENS_PREFIX):
+            name = document.name.removeprefix(TOKENS_PREFIX)
             record = self._records.decrypt(WEB_ACCOUNT, document)
             tokens[name] = _parse(name, record.value) if record else None
         return tokens
+
+    async def exclude_domain(self, name: str, domain: str) -> None:
+        """Remove one of a token's domains, and keep its secret. Raises EtagMismatchError."""
+        document = _format_document_name(name)
+        if record := await self._records.read(WEB_ACCOUNT, document):
+            authority = _parse(name, record.value).authority.exclude_domain(domain)
+            value = record.value | {"authority": authority.to_json()}
+            await self._records.write(WEB_ACCOUNT, document, value, if_etag=record.etag)
 
     async def revoke(self, name: str, *, dry_run: bool = False) -> None:
         """Delete a token. Raises WebRecordNotFoundError."""
@@ -99,7 +107,7 @@ def _format_document_name(name: str) -> str:
             "the name of a token must have 1 to 64 letters, digits, dots, hyphens or underscores, "
             "and must begin with a letter or a digit"
         )
-    return _TOKENS_PREFIX + name
+    return TOKENS_PREFIX + name
 
 
 def _parse(name: str, value: Mapping[str, Any]) -> ApiToken:

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Annotated
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from mailraft.cluster.cli.mail import domain_dns, renaming
+from mailraft.cluster.cli.mail.web_options import WebKeyOption, open_records
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
+from mailraft.common.errors import SettingsError
 from mailraft.common.progress import show_progress
 from mailraft.wire.name_search import is_internal_account
+
+if TYPE_CHECKING:
+    from mailraft.web.records.store import WebRecordStore
 
 app = typer.Typer(help="Domains: list, rename, dns.", no_args_is_help=True, rich_markup_mode=None)
 
@@ -51,6 +58,7 @@ async def rename(
         typer.Option("--drop-old-addresses", help="Do not keep the old addresses as aliases."),
     ] = False,
     abandon: renaming.AbandonOption = False,
+    key_file: WebKeyOption = None,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -59,11 +67,13 @@ async def rename(
     Each account is renamed as by `account rename`, and alias targets are updated. The old
     addresses become aliases, so they still receive mail and serve as login names. Add the new
     domain to Postfix and to the gateways first. Run the command again to resume after an
-    interruption, or later with --drop-old-addresses.
+    interruption, or later with --drop-old-addresses. Domain admins and API tokens lose the old
+    domain, and do not gain the new one.
 
     Example: mailraft domain rename example.org example.com
     """
     from mailraft.accounts.renaming import domains
+    from mailraft.web.records.domains import revoke_domain
 
     client = session.client
     if abandon:
@@ -75,6 +85,8 @@ async def rename(
     operator = session.find_admin_client()
     result = await domains.preview_domain_rename(client, old, new, operator=operator)
     print_warnings(result.notes)
+    if records := await _find_web_records(session, key_file):
+        print_warnings(await revoke_domain(records, result.old, result.accounts, dry_run=True))
     session.confirm(
         f"Move {len(result.accounts)} accounts with {result.messages} messages and "
         f"{len(result.aliases)} aliases from {result.old} to {result.new}"
@@ -82,6 +94,9 @@ async def rename(
         yes=yes or dry_run,
     )
     if not dry_run:
+        # The revocation comes first, so that an interruption cannot leave it out.
+        if records:
+            await revoke_domain(records, result.old, result.accounts)
         with (
             show_progress("copied", result.messages, in_bytes=False) as bar,
             renaming.explain_resuming(),
@@ -110,6 +125,29 @@ async def rename(
     )
     if dry_run:
         session.print_table(("BEFORE", "AFTER"), [*(result.accounts | result.aliases).items()])
+
+
+async def _find_web_records(
+    session: CommandSession, key_file: Path | None
+) -> WebRecordStore | None:
+    """Return the web records if there are admins or tokens, which requires the web key."""
+    from mailraft.client import errors
+    from mailraft.web.records.domains import has_admins_or_tokens
+
+    client = session.find_admin_client() or session.client
+    try:
+        if not await has_admins_or_tokens(client):
+            return None
+    except errors.AccountNotAllowedError:
+        print_warnings(["this certificate cannot remove the old domain from admins and tokens"])
+        return None
+    try:
+        return replace(open_records(session, key_file), client=client)
+    except SettingsError as error:
+        raise SettingsError(
+            f"cannot remove the old domain from admins and tokens: {error.message}",
+            "name the cluster's web key with --key-file",
+        ) from error
 
 
 app.command()(domain_dns.dns)

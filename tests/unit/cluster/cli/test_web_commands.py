@@ -75,6 +75,50 @@ def test_admins_and_links():
     assert not run_line("admin list --key-file key").stderr
 
 
+def list_managed_domains():
+    """Return the domains of each token and admin."""
+    holders = run("token list") + run("admin list")
+    return {each.get("name") or each["account_id"]: each["domains"] for each in holders}
+
+
+def test_a_domain_rename_revokes_the_authority_over_the_old_domain():
+    """No token or admin keeps the old domain or gains the new one, and each loss is reported."""
+    for name, options in (
+        ("only", "--domain old.test"),
+        ("both", "--domain old.test --domain other.test --max-accounts 5"),
+        ("global", ""),
+    ):
+        run_line(f"account create {name}@other.test")
+        run(f"admin add {name}@other.test {options}")
+        run(f"token create {name} {options}")
+    run_line("account create anna@old.test")
+    run("admin add anna@old.test --domain old.test")
+    command = "domain rename OLD.test new.test --yes"
+    before, token = list_managed_domains(), run("token list")[0]
+
+    refused = run_line(command)
+    assert refused.exit_code == 2, list_managed_domains()
+    assert "--key-file" in refused.stderr
+    Path("wrong").write_text("cd" * 32)
+    warnings = run_line(f"{command} --key-file wrong --dry-run").stderr
+    assert "token only is not valid" in warnings
+    assert "admin only@other.test is not valid" in warnings
+    warnings = run_line(f"{command} --key-file key --dry-run").stderr
+    for name in ("token only", "token both", "admin only@", "admin both@", "anna@new.test"):
+        assert name in warnings
+    assert "global" not in warnings
+    assert list_managed_domains() == before
+
+    run(command)
+    assert list_managed_domains() == {
+        "both": ["other.test"],
+        "both@other.test": ["other.test"],
+        "global": None,
+        "global@other.test": None,
+    }
+    assert run("token list")[0] == token | {"domains": ["other.test"]}
+
+
 @pytest.mark.parametrize("_node", [4], indirect=True)
 def test_an_unfinished_upgrade_is_reported():
     """No record is stored while a node may run that lets gateways write it."""
