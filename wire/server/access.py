@@ -360,8 +360,8 @@ class AuditEntry:
     """An entry for the audit log: a call, its caller, and whether the call was allowed.
 
     The audit log records every denied call, every administrative action or message read by an
-    operator, every change of a password, an alias or rights, every account deletion, every
-    account that a gateway creates, and every change that the web process makes.
+    operator, every change of a password, an alias or rights, every update or deletion of an
+    account, every account that a gateway creates, and every change that the web process makes.
     """
 
     method: str

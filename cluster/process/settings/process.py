@@ -79,8 +79,8 @@ class ProcessSettings(BaseSettings):
     """File to which the audit log is appended (see `mailraft audit tail`).
 
     It records rejected requests, operator actions, operator access to mail, password and alias
-    changes, account deletions and gateway logins. If unset, a node uses audit.jsonl in its
-    `data_dir`, and other processes use their regular log.
+    changes, account updates and deletions, and gateway logins. If unset, a node uses audit.jsonl in
+    its `data_dir`, and other processes use their regular log.
     """
     trace_address: Address | None = None
     """Loopback HOST:PORT of an OpenTelemetry collector that accepts OTLP over gRPC without TLS.

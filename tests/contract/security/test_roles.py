@@ -282,6 +282,7 @@ ACCOUNT_TAKEOVER_CALLS = (
     "/mailraft.v1.LoginService/EnableAccount",
     "/mailraft.v1.LoginService/SetAlias",
     "/mailraft.v1.LoginService/DeleteAlias",
+    "/mailraft.v1.AccountService/UpdateAccount",
     "/mailraft.v1.AccountService/DeleteAccount",
 )
 
