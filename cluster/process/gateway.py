@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from datetime import UTC
 from ipaddress import ip_network
@@ -50,6 +51,8 @@ _REJECTION_REASONS = {
     "unavailable": "temporary failure",
 }
 
+log = logging.getLogger(__name__)
+
 
 class GatewayProcess:
     """The gateway as a compose.ManagedServer.
@@ -65,6 +68,7 @@ class GatewayProcess:
         registry: CollectorRegistry = REGISTRY,
     ) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._warnings = settings.list_postfix_warnings()
         self._audit = AuditLog(settings.audit_file)
         self._has_audit_file = settings.audit_file is not None
         self._log_key = None if settings.audit_file or settings.log_addresses else log_key
@@ -117,6 +121,8 @@ class GatewayProcess:
         return self._gateway.checks()
 
     async def start(self) -> str:
+        for warning in self._warnings:
+            log.warning("unsafe setting: %s", warning)
         return " ".join(
             f"{name}={address}" for name, address in (await self._gateway.start()).items()
         )

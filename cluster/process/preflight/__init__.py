@@ -135,6 +135,8 @@ def collect_warnings(settings: ProcessSettings) -> list[str]:
             list_environment_names() - type(settings).model_fields.keys() - CLI_VARIABLES
         )
     ]
+    if isinstance(settings, GatewaySettings):
+        warnings += settings.list_postfix_warnings()
     if isinstance(settings, GatewaySettings) and settings.certs_folder and not settings.insecure:
         name = compose.choose_gateway_certificate(settings)
         if authority.read_role(settings.certs_folder, name) is not Role.GATEWAY:

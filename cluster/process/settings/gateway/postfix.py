@@ -7,7 +7,11 @@ from typing import Annotated, Self
 from pydantic import BeforeValidator, Field, model_validator
 
 from mailraft.cluster import quantities
-from mailraft.cluster.process.settings.fields import ListenerAddress, require_pattern
+from mailraft.cluster.process.settings.fields import (
+    ListenerAddress,
+    is_local_listener,
+    require_pattern,
+)
 from mailraft.cluster.process.settings.gateway.addresses import AddressSettings
 
 _GRACE_MAX_BYTES = 2**40  # No delivery is this large, and the value must fit into a request.
@@ -68,6 +72,18 @@ class PostfixSettings(AddressSettings):
     """
     quota_warning_percentages: list[Annotated[int, Field(ge=10, le=99)]] = Field(default=[80, 95])
     """Percentages of the quota at which a user receives a warning; disabled if empty."""
+
+    def list_postfix_warnings(self) -> list[str]:
+        """Return warnings about settings that are unsafe unless the network is protected."""
+        if is_local_listener(self.postfix_sasl_address):
+            return []
+        warning = (
+            f"postfix_sasl_address {self.postfix_sasl_address} is not a loopback address, but "
+            "passwords reach it without TLS, and it trusts the client address that any caller "
+            "reports: use a loopback address or a Unix socket, or allow only Postfix to connect "
+            "over a protected network"
+        )
+        return [warning]
 
     @model_validator(mode="after")
     def _lookups_need_domains(self) -> Self:

@@ -65,6 +65,23 @@ def test_managesieve_needs_tls_unless_it_is_local() -> None:
         assert loaded.managesieve_plain_login == sieve.startswith("127.") != loaded.plain_login
 
 
+@pytest.mark.parametrize(
+    ("address", "is_exposed"),
+    [("[::]:2426", True), ("192.0.2.1:2426", True), ("[::1]:2426", False), ("/run/auth", False)],
+)
+async def test_an_exposed_sasl_listener_causes_a_warning(
+    address: str, is_exposed: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A SASL listener that other hosts can reach is accepted, but only with a warning."""
+    loaded = build_gateway_settings(insecure=True, postfix_sasl_address=address)
+    assert ("postfix_sasl_address" in str(preflight.collect_warnings(loaded))) is is_exposed
+    stubs = dict.fromkeys(("AsyncClient", "Gateway", "metrics"), mock.DEFAULT)
+    with mock.patch.multiple(gateway, **stubs) as mocks:
+        mocks["Gateway"].return_value.start = mock.AsyncMock(return_value={})
+        await gateway.GatewayProcess(loaded, "gateway", b"").start()
+    assert ("postfix_sasl_address" in caplog.text) is is_exposed
+
+
 def test_a_gateway_prefers_its_own_certificate(tmp_path: Path) -> None:
     """A gateway uses `client`, with a note, until `certs init` creates a gateway certificate."""
     loaded = build_gateway_settings(certs_folder=tmp_path)
