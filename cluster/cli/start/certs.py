@@ -8,11 +8,18 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, OutputOption, emit, print_result, report_errors
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit,
+    print_result,
+    print_warnings,
+    report_errors,
+)
 from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.ops.certs import authority, web_key
 from mailraft.cluster.ops.certs.authority import Step
-from mailraft.wire.server.access import Role
+from mailraft.wire.server.access import Role, parse_role
 
 app = typer.Typer(
     help="Certificates: init, issue, list, rotate.", no_args_is_help=True, rich_markup_mode=None
@@ -143,11 +150,20 @@ def rotate(
 
     Example: mailraft certs rotate --authority trust --dir certs
     """
+    from mailraft.cluster.cli.describe import format_duration
+
     with report_errors(output):
         if step is None:
             created = authority.rotate(folder, dry_run=dry_run)
         else:
             created = authority.roll(folder, step, dry_run=dry_run)
+        print_warnings(
+            f"the short-lived certificate {each.name} is renewed for its original lifetime of "
+            f"{format_duration(int(each.short_lifetime.total_seconds()) * 1000)}; "
+            "delete its files if it is no longer needed"
+            for each in authority.inspect(folder)
+            if each.short_lifetime and each.name in created and parse_role(each.role)
+        )
     _print_created(folder, created, output, dry_run=dry_run)
     if output is Output.TABLE and step is not None and not dry_run:
         typer.echo(_NEXT_STEP_HINTS[step])

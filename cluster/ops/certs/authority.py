@@ -70,6 +70,7 @@ class CertificateInfo:
     accounts: tuple[str, ...]  # The account patterns that it is restricted to; empty means all.
     not_after: dt.datetime
     sha256: str
+    short_lifetime: dt.timedelta | None = None  # This is set if it is below CERTIFICATE_DAYS.
 
     def days_left(self, now: dt.datetime) -> int:
         return (self.not_after - now).days
@@ -231,8 +232,8 @@ def issue(
 def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
     """Reissue every certificate in a directory with a new key, and return their names.
 
-    Roles, hosts and account restrictions are kept. Raises CertificateError if the CA is missing or
-    a file is damaged.
+    Roles, hosts, account restrictions and short lifetimes are kept. Raises CertificateError if the
+    CA is missing or a file is damaged.
     """
     _load_authority(folder)
     if not dry_run:
@@ -244,7 +245,14 @@ def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
         if role is None:
             continue
         if not dry_run:
-            issue(folder, info.name, role, hosts=info.hosts, accounts=info.accounts)
+            issue(
+                folder,
+                info.name,
+                role,
+                hosts=info.hosts,
+                accounts=info.accounts,
+                lasts=info.short_lifetime,
+            )
         created.append(info.name)
     return created
 
@@ -361,6 +369,8 @@ def inspect(folder: Path) -> list[CertificateInfo]:
 def _read_info(path: Path) -> CertificateInfo:
     certificate = _load_certificate(path)
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+    lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc - BACKDATE
+    is_short_lived = dt.timedelta() < lifetime < dt.timedelta(days=CERTIFICATE_DAYS)
     return CertificateInfo(
         name=path.stem,
         role=str(units[0].value) if units else "authority",
@@ -368,6 +378,7 @@ def _read_info(path: Path) -> CertificateInfo:
         accounts=from_uris(_get_uris(certificate)).patterns,
         not_after=certificate.not_valid_after_utc,
         sha256=certificate.fingerprint(hashes.SHA256()).hex(),
+        short_lifetime=lifetime if is_short_lived else None,
     )
 
 

@@ -245,6 +245,20 @@ def test_certificates_are_created_and_listed(tmp_path: Path) -> None:
     assert table[0].split() == ["NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"]
 
 
+def test_rotation_preserves_a_short_lifetime() -> None:
+    """A short-lived certificate is renewed for its own lifetime and reported, also by a new CA."""
+    _run("certs", "init", "--nodes", "0")
+    _run("certs", "issue", "brief", "--valid-for", "36h")
+    assert not _run("certs", "rotate", "--authority=trust").stderr
+    for options in (["--authority=sign"], ["--dry-run"], []):
+        warnings = _run("certs", "rotate", *options).stderr
+        listed = json.loads(_run("certs", "list", "-o", "json").output)
+        days = {each["name"]: each["days_left"] for each in listed}
+        assert (days["brief"], days["admin"]) == (1, 396)
+        assert "brief" in warnings
+        assert "admin" not in warnings
+
+
 def test_a_certificate_can_have_a_short_lifetime() -> None:
     """`--valid-for` shortens the lifetime, but can neither extend it nor make it zero."""
     _run("certs", "init", "--nodes", "0")
