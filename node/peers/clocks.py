@@ -8,6 +8,10 @@ it.
 Heartbeats carry the sender's wall clock. Between two heartbeats, a peer's time is extrapolated with
 the local monotonic clock, so a local jump is detected at the next timestamp. While no majority is
 reachable, the last time that a majority agreed on is extrapolated in the same way.
+
+A restarted node that has no agreed time yet trusts the reachable clock that is furthest behind. It
+accepts mail, but suspends retention, the trimming of history and garbage collection. If the trusted
+clock is wrong, new request ids can be rejected after 10 minutes, until that clock is corrected.
 """
 
 from __future__ import annotations

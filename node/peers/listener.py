@@ -2,6 +2,10 @@
 
 A task runs the handshake of each connection. After that, frames go from the socket to the runtime
 in the protocol's callback, without a task switch.
+
+The checks are those of PeerService.Exchange: the certificate must have the node role and the name
+of the sending node, which must be in the cluster map. Another role is audited as a denied call of
+that RPC. New certificates and a new CA apply to the next connection.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Tracks which writes of the Raft steps are durable, and runs one flush at a time."""
+"""Tracks which writes of the Raft steps are durable, and runs one flush at a time.
+
+If the write-ahead log is damaged and the power fails within WATERMARK_S, the node can lose that
+part of its log without noticing. Its peers still have those entries. The watermark reveals the loss
+of older entries at startup, and the node is then repaired.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.runtime.disk_thread import DiskThread
 
-# The longest time that flushed writes may remain uncovered by the watermark (docs/guarantees.md).
+# The longest time that flushed writes may remain uncovered by the watermark.
 WATERMARK_S = 0.1
 FLUSHES_KEPT = 16  # The reported flush time is the median of this many flushes.
 
