@@ -1,6 +1,15 @@
 """A Sieve interpreter (RFC 5228), which turns a script and a message into a list of actions.
 
 The package is pure: it performs no I/O, reads no clock and executes no action.
+
+Compiled scripts are not stored. Bytecode, as in Pigeonhole, would add a format that every later
+release must read.
+
+An asynchronous interpreter would make every test a coroutine for the sake of a few lookups.
+
+Resolving `include` at compile time would make a compiled script depend on other scripts, and would
+force users to upload them in a fixed order. Includes are instead checked when a script is
+activated, and resolved again in every run.
 """
 
 from mailraft.sieve.actions import (

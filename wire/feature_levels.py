@@ -17,6 +17,9 @@ A node handles unknown data from a newer release as follows:
 - A page token in a new format: the node returns BAD_PAGE_TOKEN, so a new token format requires a
   feature level.
 - A stored record with an unknown key: the node leaves the record unchanged.
+
+After a level is enabled, three checks keep an older release out of the cluster: the format marker
+in the node's data directory, the handshake with its peers, and its own check of the cluster map.
 """
 
 from __future__ import annotations

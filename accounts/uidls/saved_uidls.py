@@ -6,6 +6,10 @@ reused, so the entry of an expunged message is harmless and is not removed.
 A rename and a restore save the earlier UID and UIDVALIDITY instead of a text, because they do not
 know the gateways' format. They do so for every account, since the store does not record who uses
 POP3. This takes about 30 bytes per message in the INBOX.
+
+One document per message would exceed the limit of 50,000 documents per collection. A keyword per
+message would be visible to IMAP clients, and keywords are case-insensitive. A header field would
+change the bytes and the size of a message that clients have cached.
 """
 
 from __future__ import annotations

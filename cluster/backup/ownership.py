@@ -4,6 +4,10 @@ Their logs use the same indexes for different mail, so each would corrupt the ot
 incremental backups. A writer therefore gives the nodes a new random token, and then stores it in
 the owner file. A cluster whose nodes do not know the stored token is refused, and leaves a conflict
 file that stops all prunes (docs/design/buckets.md).
+
+The token is replaced before each backup, and once a minute while entries are archived. Each node
+keeps the recent tokens outside the log, so the check needs no feature level and no write to a
+shard. One node that knows the stored token proves that the cluster continues the store's history.
 """
 
 from __future__ import annotations

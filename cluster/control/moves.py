@@ -28,7 +28,8 @@ from mailraft.v1 import cluster_pb2, job_pb2
 # lags by more.
 CAUGHT_UP_ENTRIES = 64
 # Even a healthy follower's applied index lags, because it applies entries in batches and its report
-# may be older than the leader's.
+# may be older than the leader's. A replica with a larger backlog is not made the leader, because it
+# would complete no write until it had applied all earlier entries.
 UNAPPLIED_ENTRIES_MAX = 1024
 _STEPS = 4
 

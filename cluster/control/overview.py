@@ -1,4 +1,8 @@
-"""Computes the GetClusterStatus response, including alarms, from the controller's observation."""
+"""Computes the GetClusterStatus response, including alarms, from the controller's observation.
+
+An alarm keeps its id for as long as its cause persists. If the meta group has no leader, the
+`mailraft` command derives the alarms from the nodes that it can reach.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ replicas stored cannot be detected.
 
 A witness has no state, so a group never continues from one. If its log is more up to date than that
 of the chosen copy, its entries are added to that copy.
+
+The meta group is recovered first.
 """
 
 from __future__ import annotations

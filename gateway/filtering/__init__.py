@@ -9,4 +9,8 @@ A delivery passes through these modules:
   action_log  reports the result
 
 `mailraft sieve run` evaluates stored messages in stored_mail, and changes them in stored_changes.
+
+Cached scripts and mailboxes are validated by the account that RCPT reads anyway. A version number
+for the mailbox tree would save a read after a change, but every command that changes a mailbox
+would have to be replaced.
 """

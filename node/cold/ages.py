@@ -4,6 +4,8 @@ A body has no time of its own, but the shard's clock never decreases along the l
 marks* therefore date all bodies: each states that the entries up to an index were stored no later
 than a time. A body can seem younger than it is, by a small fraction of the age limit, but never
 older. Mail that was stored before moving was enabled is dated by one survey of all messages.
+
+A row with the time of each body would slow down the deliveries of every cluster.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ dies. The upload may still complete after the deletion, so such a pack leaves a 
 bytes, and a daily sweep deletes the objects that have one. A pack that was read back leaves no row.
 If a duplicate of its upload were delayed beyond the grace period, it would remain as an unknown
 pack.
+
+A sealed pack records since when it contains a body that is not located in it. A skipped or repacked
+body counts as such garbage too, because nothing would point to that copy when its mail is deleted.
+A leader that knows its clock to be skewed deletes nothing.
 """
 
 from __future__ import annotations

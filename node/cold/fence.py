@@ -22,6 +22,12 @@ These rules protect the packs that a forced recovery needs:
   stop each other.
 - The packs to delete are chosen before the markers are read. Failure prevented: A pack that died
   after the recovery is deleted on the strength of an earlier check.
+
+A pack that the lost history deletes was therefore dead for a whole grace period before the marker
+existed. No pack is missing if the marker is written within the grace period after the survivor's
+last entry, or if the survivor remained a voter with its data. Otherwise the bodies of a missing
+pack are in an unknown pack, unless the lost history deleted or recalled them, or never committed
+their move. Such bodies must then come from a backup.
 """
 
 from __future__ import annotations

@@ -19,6 +19,9 @@ These rules keep the packs safe across a split:
 - A needed pack that the shard's lost history has released counts as lost, and is salvaged. Failure
   prevented: `unsafe drop-packs` removes the other copy of its bodies, and another side then deletes
   the pack.
+
+The commit of a split changes no cold row, and all descendants of a shard keep its directory. The
+names of claims and fences contain slots too, and a name without slots concerns all descendants.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ shard would not compact for months. RocksDB then keeps it in a blob file until g
 and in the write-ahead log until all memtables are flushed. The same applies to the second copy of a
 recalled body, which the recalling entry carries, and to the bodies that are pruned after a split,
 so this task also runs on a node without a bucket.
+
+Each replica compacts its log through the last entry that holds a moved body, unless a connected
+follower or `backup stream` needs it. A replica that is down during a recall or a restore therefore
+receives a snapshot.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ truncated, and is stored atomically with its index because it is the entry. Only
 pending, and it adds or removes at most one voter, so that any two majorities intersect. Each change
 names the configuration version that it expects, which fences a controller with stale information. A
 replica that is created outside the group has an empty configuration and never campaigns.
+
+A leader that is removed commits its removal without counting itself.
 """
 
 from __future__ import annotations

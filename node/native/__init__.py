@@ -18,4 +18,7 @@ input through one bounds-checked cursor, and release builds also check array ind
 
 Whenever a test calls the core in its own process, tests/support/native_comparison.py compares the
 output with that of Python. `make fuzz-native` does the same under the sanitizers.
+
+Hashing and compression stay outside the core, because their packages are already native. Rejecting
+invalid requests in the core would duplicate every error message.
 """

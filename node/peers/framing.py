@@ -7,6 +7,7 @@ in the first direction and an acknowledgement in the second.
 
 An acknowledgement only shows that bytes still arrive. The receiver sends one when it reads
 anything, unless it has sent one within ACK_INTERVAL_S, so neither end needs a frequent timer.
+Frequent pings would wake idle nodes.
 """
 
 from __future__ import annotations

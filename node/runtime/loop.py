@@ -24,6 +24,9 @@ One step has this sequence:
 Three kinds of event start no step of their own: the completion of a flush that only releases
 acknowledgements, the acknowledgement of an entry that is already committed, and a heartbeat or its
 acknowledgement.
+
+An idle node runs one step per heartbeat interval. The same timer wakes its periodic tasks, because
+code that runs after a sleep finds the CPU caches cold.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Routers and mailraft's clients send the epoch of their cluster map, and their calls are never
 forwarded. A call therefore makes at most one additional hop. The node's interceptor has already
 authorized and limited the call, as that of a router would.
+
+The second node treats the first as a router, but only for the mail methods that a router may call
+under its own name. A node's certificate therefore opens no method that is reserved for operators.
 """
 
 from __future__ import annotations

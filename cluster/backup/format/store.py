@@ -1,6 +1,9 @@
 """The storage interface for backups, and its implementation on a local directory.
 
 `mailraft.cluster.backup.stores` has the implementations for buckets and for encryption.
+
+The interface blocks, because an asynchronous one would spread through the synchronous replay code.
+Asynchronous callers make their requests in threads.
 """
 
 from __future__ import annotations

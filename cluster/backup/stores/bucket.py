@@ -21,6 +21,9 @@ These rules keep a backup safe from a concurrent prune:
   that a later backup has reused.
 - Each holder of the lease makes two conditional writes that must fail. Failure prevented: The
   server ignores the conditions.
+
+Each conditional write has unique contents. If its response is lost and the retry fails, the writer
+reads the object to learn whether the first attempt succeeded. All other requests are idempotent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""A backup store that encrypts every file of another store."""
+"""A backup store that encrypts every file of another store.
+
+The hash of a chunk appears only in the encrypted manifest, whose field `file` names the chunk's
+file. The file `encryption` marks the store, so that a writer without the key is refused even if it
+reads no other file. Readers do not depend on that marker. The header of a file has the key's
+fingerprint and a checksum, so a wrong key is distinguished from damage.
+"""
 
 from __future__ import annotations
 

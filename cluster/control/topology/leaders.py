@@ -1,4 +1,7 @@
-"""Chooses each shard's preferred leader, so that nodes lead in proportion to their fair share."""
+"""Chooses each shard's preferred leader, so that nodes lead in proportion to their fair share.
+
+Leaderships are balanced through chains of transfers. A node that is being drained leads no shard.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,35 @@
 """Access rights (RFC 4314): their rows, and their enforcement for commands.
 
 A delegate is a principal other than the owner of the account. See docs/design/access.md.
+
+These rules keep a delegate within its rights:
+
+- An RPC or a command without a rule is denied to delegates, and a read that has bypassed its rule
+  fails. Failure prevented: A new feature ignores the principal.
+- A read is checked in every view that it reads, and a write when it is applied. Failure prevented:
+  A delegate reads or changes mail that arrived after a revocation.
+- Rights are checked before preconditions and UIDVALIDITY. Failure prevented: An error distinguishes
+  a hidden mailbox from a missing one.
+- Clients, routers and nodes each refuse a principal below feature level 5. Failure prevented: An
+  older node ignores the field and allows everything.
+- The native core leaves a command with an unknown field to Python. Failure prevented: The fast path
+  skips the check.
+- A grant names the grantee's incarnation, and mailbox numbers are never reused. Failure prevented:
+  A recreated account or mailbox inherits rights.
+- The fingerprint of a write includes the principal's account, but not its groups. Failure
+  prevented: Another user receives a stored reply, or a retry is taken for a new request.
+- A retry receives its stored reply even after a revocation. Failure prevented: A move between
+  accounts takes a stored copy for a failed one.
+- Changes of rights, and the writes of delegates, are not acknowledged at ACCEPTED. Failure
+  prevented: A revocation is lost, or a denied append is reported as stored.
+- Without `r` in the whole account, a delegate can name only the blobs of its own uploads. Failure
+  prevented: Appending a guessed blob ID copies hidden mail into a readable mailbox.
+- Without that right, responses have no thread IDs. Failure prevented: Appending a reply reveals
+  whether a hidden message has a certain Message-ID.
+- Caches hold complete pages, and each response is redacted afterwards. Failure prevented: One user
+  receives the page of another.
+- UndeleteMessages does not fall back to an INBOX that has grants. Failure prevented: The mail of a
+  deleted private mailbox becomes shared.
+- A delegate cannot assign a role to a mailbox. Failure prevented: The owner's sent mail or drafts
+  go to a shared mailbox.
 """

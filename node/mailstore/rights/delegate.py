@@ -1,4 +1,7 @@
-"""The effective rights of a delegate in one account."""
+"""The effective rights of a delegate in one account.
+
+A check costs one lookup each for the user, `anyone` and every group, and none without a principal.
+"""
 
 from __future__ import annotations
 
