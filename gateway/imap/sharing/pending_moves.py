@@ -3,6 +3,15 @@
 Each copy is committed together with a queue entry in the target account, which is named after the
 original. The command deletes the entry when it has expunged the original. If it does not get that
 far, the client's retry or the queue finds the entry.
+
+No failure loses a message, but a duplicate can remain in these cases:
+
+- Before the original is expunged, the user loses a right on the source, either message is moved
+  elsewhere, or either account is renamed or restored.
+- The source is unavailable for five days.
+- Two sessions move the same message at the same time.
+- REPLACE, or a MOVE within one shared mailbox, fails because a right is revoked while it runs.
+- A COPY is interrupted before it can remove its copies, and the client repeats it.
 """
 
 from __future__ import annotations
