@@ -3,7 +3,7 @@
 A pattern is an account ID with at most one `*`, which matches any text, including none. Patterns
 are stored as URIs in the certificate's subject alternative names, such as
 `mailraft:accounts/team-*`. A certificate without patterns allows all accounts. This module performs
-no I/O.
+no I/O. With a single `*`, matching takes only two comparisons.
 """
 
 from __future__ import annotations
