@@ -67,7 +67,12 @@ SESSION_AGE_S = CONNECTION_AGE_MS / 1000
 
 
 class LinkState(enum.Enum):
-    """The transport that a link uses and the reason for it, which are labels of a metric."""
+    """The transport that a link uses and the reason for it, which are labels of a metric.
+
+    NOT_OFFERED means that the peer has no peer port. CONNECTING lasts until the first attempt to
+    reach that port has ended, and UNREACHABLE follows a failed attempt. STALLED means that the port
+    stopped responding while gRPC still responded.
+    """
 
     DOWN = "none", "down"
     FRAMED = "framed", "connected"

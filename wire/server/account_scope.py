@@ -4,6 +4,9 @@ A pattern is an account ID with at most one `*`, which matches any text, includi
 are stored as URIs in the certificate's subject alternative names, such as
 `mailraft:accounts/team-*`. A certificate without patterns allows all accounts. This module performs
 no I/O. With a single `*`, matching takes only two comparisons.
+
+The first server that receives a call checks the patterns, and a node behind a router does not check
+them again.
 """
 
 from __future__ import annotations

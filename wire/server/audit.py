@@ -3,6 +3,13 @@
 The file is opened in append mode for each line, so log rotation can move it at any time. To keep a
 flood of denied calls from filling the disk, denials beyond DENIALS_PER_S are only counted, and the
 next line reports how many were omitted. Allowed calls are never omitted.
+
+A forwarded call is recorded on the first server and on the node that executes it. Small reads are
+combined into batches, so only the first server records them. A record names an account only if the
+request was read, and a denial for several accounts names the first forbidden one.
+
+SetRights is recorded before it runs, and again with the same request ID if the node rejects it.
+The grants that a new mailbox inherits are not recorded.
 """
 
 from __future__ import annotations
