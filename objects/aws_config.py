@@ -2,6 +2,9 @@
 
 The environment takes precedence over the shared credentials file, which takes precedence over the
 config file. obstore reads only the environment, so the files are read here.
+
+The first of these sources provides the credentials: access keys in the environment, a web identity
+token file, the profile, and the role of the container or EC2 instance.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ mailbox is downloaded, small bodies that are close together in a pack share one 
 caches the surrounding 64 KiB segments (`cold_cache_bytes`), which hold the mail that arrived at
 about the same time. At most 16 requests run at once and 256 are pending. A client that needs the
 bucket repeats its read outside its batch, so a slow bucket does not delay recent mail.
+
+If a read fails while a large message is being sent, IMAP and POP3 close the connection, because
+they cannot report an error within a message.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A backup is loaded into a temporary engine, and the archived log is applied with the same state
 machine that the nodes run.
+
+Until the next base backup, the child of a split is rebuilt from its parent's backup and the logs of
+both, so the temporary directory must hold the parent.
 """
 
 from __future__ import annotations

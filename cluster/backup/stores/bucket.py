@@ -24,6 +24,10 @@ These rules keep a backup safe from a concurrent prune:
 
 Each conditional write has unique contents. If its response is lost and the retry fails, the writer
 reads the object to learn whether the first attempt succeeded. All other requests are idempotent.
+
+A backup makes one request for each new chunk, two for each kept backup, and about 15 others. A
+write to the log archive takes up to four. In a versioned bucket, Ceph 16 ignores If-None-Match and
+rejects every If-Match, so such a store is refused.
 """
 
 from __future__ import annotations
