@@ -101,11 +101,12 @@ async def restore_account(
     """Restore an account to a point in time.
 
     In an in-place restore, unchanged messages keep their IDs and UIDs, and the others are written
-    again with new ones. Messages that arrived later are expunged and can be undeleted. With
-    --keep-new they are kept, as are mailboxes that were created or renamed later. With --into, the
-    existing contents of the target account are kept. With --mailbox, the messages that this mailbox
-    and its children have lost are added, and nothing else changes. Quotas are ignored. A dry run
-    lists the mailboxes, and the first subjects of the messages that each would get.
+    again with new ones. Messages that arrived later are expunged. They can be undeleted, unless the
+    account's expunged mail exceeds its storage quota. With --keep-new they are kept, as are
+    mailboxes that were created or renamed later. With --into, the existing contents of the target
+    account are kept. With --mailbox, the messages that this mailbox and its children have lost are
+    added, and nothing else changes. Quotas do not limit what is restored. A dry run lists the
+    mailboxes, and the first subjects of the messages that each would get.
 
     Example: mailraft restore account alice --store /srv/backup
     """

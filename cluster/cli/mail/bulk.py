@@ -33,7 +33,7 @@ MatchOption = Annotated[
     typer.Option(
         "--match",
         metavar="PATTERN",
-        help="Run the command for the accounts that match this pattern; * is a wildcard.",
+        help="Run the command for the accounts whose names match this pattern; * is a wildcard.",
     ),
 ]
 
