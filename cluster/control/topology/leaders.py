@@ -1,6 +1,7 @@
 """Chooses each shard's preferred leader, so that nodes lead in proportion to their fair share.
 
-Leaderships are balanced through chains of transfers. A node that is being drained leads no shard.
+Leaderships are balanced through chains of transfers. A node that is being drained is chosen only if
+no other node can lead the shard.
 """
 
 from __future__ import annotations
