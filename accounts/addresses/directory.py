@@ -373,6 +373,9 @@ class AddressDirectory:
 
         Aliases and accounts are in different shards, so DeleteAccount cannot remove the target. A
         name that `look_up` knows counts as reused, because a delivery would create its account.
+
+        The compared times come from the clocks of two shard leaders. The time of forwarding
+        addresses comes from the host that set them.
         """
         if not holder.targets_set_ms:
             return False

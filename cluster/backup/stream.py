@@ -1,4 +1,8 @@
-"""Continuously archives the Raft log of a cluster, and takes base backups on a schedule."""
+"""Continuously archives the Raft log of a cluster, and takes base backups on a schedule.
+
+The child of a split is archived from its first entry. If the parent has a forced recovery before
+the split is archived, both shards have a gap until the next base backup.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ in the protocol's callback, without a task switch.
 The checks are those of PeerService.Exchange: the certificate must have the node role and the name
 of the sending node, which must be in the cluster map. Another role is audited as a denied call of
 that RPC. New certificates and a new CA apply to the next connection.
+
+Handshakes run on the node's event loop, so a client without a certificate can slow the node.
 """
 
 from __future__ import annotations
