@@ -203,7 +203,7 @@ class StubCalls:
 
     async def fetch(self, account: str, message: str) -> bytes:
         request = blob_pb2.GetBlobRequest(account_id=account, message_id=message)
-        return (await self._blobs.GetBlob(request, timeout=DEADLINE_S)).data
+        return (await self._blobs.GetBlob(request, timeout=DEADLINE_S)).content.raw
 
     async def flag(self, account: str, message: str, keyword: str, request_id: bytes) -> None:
         request = message_service_pb2.ModifyKeywordsRequest(
@@ -421,7 +421,7 @@ class MailUser(User):
         start_s, failed, response = time.perf_counter(), None, None
         try:
             response = SharedState.bridge.run(_call_with_retries(call))
-        except (MailraftError, TimeoutError) as error:
+        except Exception as error:  # noqa: BLE001  # Locust would only log it.
             failed = error
         self.environment.events.request.fire(
             request_type="grpc",
