@@ -8,6 +8,8 @@ import time
 from contextlib import contextmanager
 from unittest import mock
 
+from mailraft.node.engine.files.watermark import FileWatermark
+
 ITERATION_S = 0.00002  # Time also passes while tasks only yield to each other.
 
 
@@ -42,6 +44,8 @@ def open_virtual_runner():
     with (
         mock.patch.object(time, "monotonic", loop.time),
         mock.patch.object(time, "clock_gettime", loop.time),
+        # This default was bound to the real clock when the module was imported.
+        mock.patch.dict(FileWatermark.__init__.__kwdefaults__, clock=loop.time),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):
         yield runner
