@@ -30,6 +30,19 @@ ARGUMENTS = {
     "alias delete": "info@old.test",
     "alias import": "virtual",
     "alias export": "new-virtual --domain old.test",
+    "group create": "support@old.test --member alice",
+    "group add": "staff@old.test alice",
+    "group remove": "staff@old.test bob@old.test",
+    "group delete": "staff@old.test",
+    "share create": "team@old.test --member bob@old.test",
+    "share grant": "alice dave --mailbox Work --rights write",
+    "share revoke": "alice bob@old.test",
+    "admin add": "alice --domain old.test",
+    "admin link": "",
+    "admin remove": "bob@old.test",
+    "admin reset": "bob@old.test",
+    "token create": "support --domain old.test",
+    "token revoke": "billing",
     "protos": "api",
     "domain rename": "old.test new.test",
     "mailbox create": "alice New/Child",
@@ -124,6 +137,10 @@ def _populate() -> None:
         "account disable dave",
         "alias set info@old.test bob@old.test",
         "mailbox create alice Work",
+        "group create staff@old.test --member bob@old.test",
+        "share grant alice bob@old.test --mailbox Work --rights read",
+        "admin add bob@old.test --domain old.test",
+        "token create billing --domain old.test",
         *["mail deliver message.eml --to alice"] * 2,
         "mail expunge alice 1 --yes",
         "sieve put alice filters filters.sieve --activate",
@@ -153,7 +170,8 @@ def _read_cluster(client: Client) -> list[Any]:
         state += [each, client.export_passwords(name), list(client.list_documents(name, ""))]
     cluster_map = client.cluster_map()
     state += [list(cluster_map.nodes), [list(each.replicas) for each in cluster_map.shards]]
-    return [*state, invoke_json("settings get"), invoke_json("job list")]
+    listings = "job list", "group list", "share list alice", "admin list", "token list"
+    return [*state, invoke_json("settings get"), *map(invoke_json, listings)]
 
 
 def _read_files(root: Path) -> dict[Path, object]:
@@ -173,7 +191,7 @@ def test_dry_runs_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     failures = {}
-    with run_up(tmp_path, nodes=3) as addresses:
+    with run_up(tmp_path, nodes=3, web=True) as addresses:
         _populate()
         old_key = _create_rotated_store()
         with (
