@@ -35,8 +35,15 @@ if ! /usr/bin/python3 -c 'import zipfile' 2>/dev/null; then
     fi
     echo "install the Debian package python3" >&2
     export DEBIAN_FRONTEND=noninteractive
-    log=$(dpkg --configure --pending 2>&1 && {{ apt-get update 2>&1 || true; }} &&
-        apt-get -o DPkg::Lock::Timeout=300 install --yes --no-install-recommends python3 2>&1
+    install="apt-get -o DPkg::Lock::Timeout=300 install --yes --no-install-recommends --no-remove"
+    log=$(
+        exec 2>&1
+        # An interrupted run may have left packages that must be configured or unpacked again.
+        dpkg --configure --pending || true
+        apt-get update || true
+        $install --fix-broken || true
+        $install --reinstall $(dpkg --list | awk '$1 ~ /^..R$/ {{ print $2 }}') || true
+        $install python3
     ) || {{ echo "$log" >&2; exit 1; }}
 fi
 exec /usr/bin/python3 -I "$0" "$@"

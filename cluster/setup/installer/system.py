@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import PurePosixPath
 
 from .context import Installation
-from .host import make_directory, sync_directory
+from .host import Host, make_directory, sync_directory
 from .paths import (
     DATA_DIRECTORY,
     LOG_DIRECTORY,
@@ -23,6 +23,8 @@ _PACKAGES = ("python3-venv", "logrotate")
 # fail2ban needs the last two to read the journal and to ban an address.
 _MAIL_PACKAGES = ("postfix", "fail2ban", "python3-systemd", "nftables")
 _APT = ("apt-get", "-o", "DPkg::Lock::Timeout=300")
+# --no-remove prevents Postfix from replacing another mail server without notice.
+_INSTALL = (*_APT, "install", "--yes", "--no-install-recommends", "--no-remove")
 
 
 def install_packages(run: Installation) -> None:
@@ -43,12 +45,22 @@ def install_packages(run: Installation) -> None:
             stdin="postfix postfix/main_mailer_type select Internet Site\n"
             f"postfix postfix/mailname string {manifest.postfix_main['myhostname']}\n",
         )
-    # An interrupted run leaves packages that APT refuses to work with. If either command fails,
-    # the installation fails with a better message or does not need it.
+    # If one of the preparations fails, the installation fails with a better message or does not
+    # need it.
     host.try_run("dpkg", "--configure", "--pending")
     host.try_run(*_APT, "update")
-    # --no-remove prevents Postfix from replacing another mail server without notice.
-    host.run(*_APT, "install", "--yes", "--no-install-recommends", "--no-remove", *missing)
+    _repair_interrupted_packages(host)
+    host.run(*_INSTALL, *missing)
+
+
+def _repair_interrupted_packages(host: Host) -> None:
+    """Add the dependencies of unpacked packages, and unpack half-installed packages again."""
+    listing = host.run("dpkg-query", "--show", "--showformat=${binary:Package} ${Status}\\n")
+    damaged = [each.split()[0] for each in listing.splitlines() if " reinstreq " in each]
+    if damaged or " unpacked\n" in listing:
+        host.try_run(*_INSTALL, "--fix-broken")
+    if damaged:
+        host.try_run(*_INSTALL, "--reinstall", *damaged)
 
 
 def create_users(run: Installation) -> None:

@@ -402,14 +402,25 @@ def test_upgrade(site: Site) -> None:
     site.deliver("mail3", "mail1")
 
 
+def _leave_half_installed(host: Machine, package: str) -> None:
+    """Put a package into the state in which a crash during its unpacking leaves it."""
+    host.run(
+        f"dpkg --unpack /var/cache/apt/archives/{package}_*.deb\n"
+        f"sed -i '/^Package: {package}$/{{n;s/.*/Status: install reinstreq half-installed/}}' "
+        "/var/lib/dpkg/status"
+    )
+
+
 def test_fourth_host(site: Site) -> None:
     """A host that the guide adds receives replicas and serves mail, even after a crash."""
     host = site["mail4"]
     site.change("--host mail4=10.0.0.4", "mail4")
+    _leave_half_installed(host, "libpython3.11-minimal")
     host.run("systemd-run --working-directory=$HOME sh mail4.bundle")
     wait_until(lambda: "unpacked postfix" in host.run("cat /var/log/dpkg.log"), "Postfix", 600)
     host.kill()
     host.boot()
+    _leave_half_installed(host, "libnftables1")
     site.follow("### Add a host")
     assert host.run("postconf -h myhostname") == "mail.example.org\n"
 
