@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from fuzzing import get_input_count, get_seed, mutate_bytes
+from fuzzing import INPUTS_DEFAULT, get_input_count, get_seed, mutate_bytes
 from mailraft.accounts.uidls.saved_uidls import SavedUidl, save_uidls
 from mailraft.client import AsyncClient, Consistency, MessageView, PutDocument, errors
 from mailraft.gateway.pop3 import listing, mail_commands, maildrop
@@ -326,6 +326,7 @@ class MaildropModel:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(60 * max(1, get_input_count() // INPUTS_DEFAULT))
 async def test_fuzzed_sessions_agree_with_a_model(pop3_port, store, monkeypatch):
     """Pipelined valid and mutated commands on mutated mail get the responses of a model."""
     monkeypatch.setattr(mail_commands, "LINES_PER_WRITE", 3)
