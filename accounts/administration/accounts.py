@@ -17,7 +17,7 @@ from mailraft.accounts.administration.errors import (
     attribute_errors,
 )
 from mailraft.accounts.administration.locks import hold_locks
-from mailraft.accounts.administration.names import parse_new_name, reserve_name
+from mailraft.accounts.administration.names import check_search_text, parse_new_name, reserve_name
 from mailraft.accounts.administration.shares import build_policy
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.deletion import AccountDeletion
@@ -47,6 +47,7 @@ async def list_accounts(
     limit: int = 50,
 ) -> search.NamePage[Account]:
     """Return one page of the caller's accounts that match a search text."""
+    check_search_text(text)
     domains = context.select_domains(domain)
     return await search.search_accounts(
         context.client, text, domains=domains, kinds=kinds, after=after, limit=limit

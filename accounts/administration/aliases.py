@@ -15,7 +15,7 @@ from mailraft.accounts.administration.errors import (
     NotPermittedError,
 )
 from mailraft.accounts.administration.locks import hold_locks
-from mailraft.accounts.administration.names import parse_new_name, reserve_name
+from mailraft.accounts.administration.names import check_search_text, parse_new_name, reserve_name
 from mailraft.accounts.administration.targets import build_checked_entry
 from mailraft.accounts.aliases import table
 from mailraft.client import errors
@@ -45,6 +45,7 @@ async def list_aliases(
     limit: int = 50,
 ) -> search.NamePage[Alias]:
     """Return one page of the caller's aliases that match a search text."""
+    check_search_text(text)
     domains = context.select_domains(domain)
     return await search.search_aliases(
         context.client, text, domains=domains, after=after, limit=limit

@@ -1,4 +1,4 @@
-"""Decides whether a caller may give a name to a new account or alias."""
+"""Decides whether a caller may give a name to a new account or alias, or search for it."""
 
 from __future__ import annotations
 
@@ -27,6 +27,12 @@ from mailraft.wire.name_search import DOMAIN_INTENT_USER
 # Postfix routes by "%" and "!", "/" separates mailboxes, and "$" marks groups and hidden accounts.
 _FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9.#&'*+=?^_`{}~\x80-\U0010ffff-]")
 _EXTENDED_NAMES_MAX: Final = 100
+
+
+def check_search_text(text: str) -> None:
+    """Raise InvalidValueError for a text that the nodes cannot search for in names."""
+    if "\n" in text:
+        raise InvalidValueError("the search text must not contain a line break", "search")
 
 
 def parse_new_name(context: AdminContext, text: str, *, is_alias: bool) -> str:
