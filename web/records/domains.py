@@ -7,7 +7,7 @@ that domain may already have other people's accounts.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.client import AsyncClient, Consistency, errors
@@ -22,8 +22,9 @@ async def has_admins_or_tokens(client: AsyncClient) -> bool:
     with suppress(errors.AccountNotFoundError):
         for prefix in (POINTERS_PREFIX, TOKENS_PREFIX):
             found = client.list_documents(WEB_ACCOUNT, prefix, consistency=Consistency.LINEARIZABLE)
-            if [each async for each in found]:
-                return True
+            async with aclosing(found):
+                if await anext(found, None) is not None:
+                    return True
     return False
 
 
