@@ -47,8 +47,8 @@ class TradeoffScale:
     """
 
     rounds: int = 300
-    slices: int = 3
-    slice_s: float = 2.0
+    slices: int = 15  # With few slices, compaction and indexing decide the order of the levels.
+    slice_s: float = 1.0
     times: int = 3
 
 
