@@ -146,7 +146,8 @@ async def open_client(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
 async def costs(mail: AsyncClient, results: ResultsByLevel, scale: TradeoffScale) -> None:
     """Measure the latency and throughput of every level. Reads run alongside a few writes."""
     rng = Random(1)
-    for levels in (WRITES, READS):
+    # Reads come first, because the nodes are still indexing after the bursts of writes.
+    for levels in (READS, WRITES):
         writing = asyncio.create_task(_write(mail)) if levels is READS else None
         for _ in range(scale.rounds):
             for level in rng.sample(levels, len(levels)):
