@@ -97,7 +97,7 @@ web-screenshots: $(VENV) ## take the screenshots of docs/web.md (needs chromium 
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.web.pages.screenshots
 
 .PHONY: figures
-figures: $(VENV) ## measure and write all published figures, resumably (two hours; CORPUS, ONLY, QUICK=1)
+figures: $(VENV) ## measure and write all published figures, resumably (90 minutes; CORPUS, ONLY, QUICK=1)
 	@exec $(BIN)/python -m bench.publish $(BENCH_OPTIONS)
 
 # `make NAME` is short for `make bench NAME=NAME`.

@@ -162,6 +162,7 @@ class SteadyLoad:
                 known = self._terms.get(shard.id, term)
                 self._terms[shard.id] = max(known, term)
                 self.elections[self.phase] += self._terms[shard.id] - known
+        # A transfer is logged before the status has its term, so the count can briefly be negative.
         logs = self._cluster.logs_folder.glob("n*.log")
         transfers = sum(each.read_bytes().count(_TRANSFER_LOGGED) for each in logs)
         self.elections[self.phase] -= transfers - self._transfers

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import fcntl
 import os
-import shutil
 import signal
 import sys
 from collections.abc import Sequence
@@ -77,7 +76,7 @@ def _publish(measurement: Measurement, *, is_partial: bool) -> None:
         print(f"Nothing is published until these have completed: {', '.join(absent)}")
         return
     for name in completed:
-        shutil.copy(measurement.directory / f"{name}.md", figures.RESULTS)
+        measurement.publish(name)
     pages.write_all()
     print("Published. Check that the text of docs/figures.md still agrees with its figures.")
 

@@ -20,13 +20,13 @@ _STORES = ("etcd", "postgres", "nats", "dovecot", "corpus")
 # Each key names a file in bench/results. Short benchmarks come first, so that faults show early.
 PUBLISHED = {
     "sieve": PublishedBenchmark("sieve --rounds 4", 2, ("dovecot", "pigeonhole", "corpus")),
-    "tradeoffs": PublishedBenchmark("tradeoffs", 6),
-    "imap": PublishedBenchmark("imap --rounds 4", 7, ("dovecot", "pop3", "mbsync", "corpus")),
-    "cold": PublishedBenchmark("cold --megabytes 1000", 8, ("seaweedfs", "corpus"), disk_gib=10),
+    "tradeoffs": PublishedBenchmark("tradeoffs", 5),
+    "imap": PublishedBenchmark("imap --rounds 4", 5, ("dovecot", "pop3", "mbsync", "corpus")),
+    "cold": PublishedBenchmark("cold --megabytes 1000", 6, ("seaweedfs", "corpus"), disk_gib=10),
     "compare-standalone": PublishedBenchmark(
-        "compare --rows standalone --messages 100000", 10, _STORES
+        "compare --rows standalone --messages 100000", 8, _STORES
     ),
-    "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 13, _STORES),
-    "query": PublishedBenchmark("query", 20),
-    "growth": PublishedBenchmark("growth", 55, disk_gib=40),
+    "compare": PublishedBenchmark("compare --rows rotation --rounds 4 --slice 0.5", 9, _STORES),
+    "query": PublishedBenchmark("query", 8),
+    "growth": PublishedBenchmark("growth", 43, disk_gib=40),
 }

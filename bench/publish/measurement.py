@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import signal
@@ -14,6 +15,7 @@ from pathlib import Path
 from bench import figures
 from bench.publish.catalog import PUBLISHED
 from bench.publish.conditions import MeasurementRefusedError, describe_conditions
+from bench.publish.tables import CONDITIONS_LABEL
 
 COMMAND = (sys.executable, "-u", "-m", "bench")
 DEADLINE_FACTOR = 6  # A benchmark is stopped after this multiple of its estimated duration.
@@ -38,6 +40,13 @@ class Measurement:
     def discard(self, name: str) -> None:
         for suffix in ("json", "md"):
             (self.directory / f"{name}.{suffix}").unlink(missing_ok=True)
+
+    def publish(self, name: str) -> None:
+        """Copy a completed result to bench/results, with a digest of its conditions."""
+        digest = hashlib.sha256(json.dumps(self._conditions).encode()).hexdigest()[:12]
+        provenance, _, rest = (self.directory / f"{name}.md").read_text("utf-8").partition("\n")
+        text = f"{provenance}\n{CONDITIONS_LABEL}: {digest}.\n{rest}"
+        (figures.RESULTS / f"{name}.md").write_text(text, "utf-8")
 
     def measure(self, name: str) -> bool:
         """Run one benchmark, and return whether it has completed."""

@@ -41,13 +41,13 @@ def _render(template: str) -> str:
     environment.filters |= {
         "number": parse_number,
         "whole": lambda value: f"{value:,.0f}",
-        "planned": lambda cell: math.ceil(parse_number(cell) * 20) / 20,
+        "planned": lambda cell: math.ceil(round(parse_number(cell) * 100, 6)) / 100,
     }
     results = {name.replace("-", "_"): RecordedResult(name) for name in sorted(PUBLISHED)}
     text = environment.from_string((HERE / template).read_text("utf-8")).render(
         results,
         results=list(results.values()),
-        is_mixed=len({each.origin for each in results.values()}) > 1,
+        is_mixed=len({each.conditions for each in results.values()}) > 1,
     )
     return re.sub(r"\n{3,}", "\n\n", text)
 

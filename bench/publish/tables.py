@@ -6,6 +6,8 @@ import re
 
 from bench import figures
 
+CONDITIONS_LABEL = "Digest of the product code, the machine and the corpus directory"
+
 
 class RecordedResult:
     """One benchmark's result: a line of provenance, followed by Markdown tables and text."""
@@ -44,6 +46,11 @@ class RecordedResult:
         if rows:
             chosen = [[self.get(row, n, table) for n in range(len(headings))] for row in rows]
         return "\n".join(figures.table(headings, chosen))
+
+    @property
+    def conditions(self) -> str:
+        """A digest that comparable results share, even if their commits differ."""
+        return self.find(rf"{CONDITIONS_LABEL}: (\w+)")
 
     @property
     def caveat(self) -> str:

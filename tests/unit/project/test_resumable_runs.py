@@ -13,7 +13,8 @@ ROOT, RESULTS = figures.ROOT, figures.RESULTS
 # This stands in for every benchmark. It writes its result even if it then fails.
 BENCHMARK = """
 name=$1; [ "$3" != standalone ] || name=compare-standalone
-echo $name >> build/runs; echo new > "$BENCH_RESULTS_DIR/$name.md"
+echo $name >> build/runs
+echo "new, mailraft $(git rev-parse HEAD)." > "$BENCH_RESULTS_DIR/$name.md"
 [ ! -e build/edit ] || echo edit >> setup.py
 [ ! -e build/fail-$name ]
 """
@@ -73,6 +74,18 @@ def test_other_conditions_are_refused(tree, monkeypatch, capsys, cause):
     assert cause in capsys.readouterr().err
     assert list_runs(tree) == ["sieve"]
     assert command.main(["--restart"]) == (2 if cause == "modified" else 0)
+
+
+def test_only_other_conditions_make_results_incomparable(tree):
+    """The page warns after a change to the product, but not after one to the documentation."""
+    for name, changed in (("sieve", "README.md"), ("imap", "setup.py")):
+        assert command.main(["--only", name, "--partial"]) == 0
+        commit(tree / changed, "text")
+    shutil.rmtree(tree / "build/figures")
+    assert command.main(["--only", "cold", "--partial"]) == 0
+    sieve, imap, cold = map(pages.RecordedResult, ("sieve", "imap", "cold"))
+    assert sieve.origin != imap.origin
+    assert sieve.conditions == imap.conditions != cold.conditions
 
 
 def test_only_valid_results_are_published(tree):
