@@ -230,8 +230,8 @@ async def availability(
             probers = {level: _Prober(level, client) for level, client in clients.items()}
             tasks = [asyncio.create_task(each.run()) for each in probers.values()]
             await asyncio.sleep(REST_S)
-            start_s = time.perf_counter()
             async with fault(cluster):
+                start_s = time.perf_counter()  # Calls still succeed while the leader is looked up.
                 await asyncio.sleep(FAULT_S)
                 end_s = time.perf_counter()
                 for each in probers.values():
