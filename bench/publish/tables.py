@@ -52,11 +52,6 @@ class RecordedResult:
         """A digest that comparable results share, even if their commits differ."""
         return self.find(rf"{CONDITIONS_LABEL}: (\w+)")
 
-    @property
-    def caveat(self) -> str:
-        """The paragraph that qualifies this run, if any. The next run replaces the whole file."""
-        return self.text.partition("\nCaveat: ")[2].strip()
-
 
 def parse_number(cell: str) -> float:
     """Return the number with which a cell begins."""
