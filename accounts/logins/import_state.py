@@ -6,8 +6,10 @@ digest allows offline guessing, and more roles may read documents than password 
 
 from __future__ import annotations
 
-import hashlib
+import hmac
 import json
+import secrets
+from collections.abc import Container
 from pathlib import Path
 
 from mailraft.common import private_files
@@ -22,12 +24,17 @@ class PasswordImportState:
         """Read the state of a passwd-file. Raises SettingsError if it is unreadable or invalid."""
         self._is_regular_file = source.is_file()
         self.path = Path(f"{source.resolve()}.import.json")
+        self._salt = secrets.token_bytes(16)
         self._digests: dict[str, str] = {}
+        self._earlier_names: dict[str, set[str]] = {}  # The keys are digests.
         try:
-            self._digests = dict(json.loads(self.path.read_bytes()))
+            saved = json.loads(self.path.read_bytes())
+            self._salt, self._digests = bytes.fromhex(saved["salt"]), dict(saved["digests"])
+            for key, digest in self._digests.items():
+                self._earlier_names.setdefault(digest, set()).add(key.rsplit(" ", 2)[0])
         except FileNotFoundError:
             pass
-        except (OSError, ValueError, TypeError) as error:
+        except (OSError, ValueError, TypeError, KeyError) as error:
             raise SettingsError(
                 f"the import state {self.path} cannot be read: {error}",
                 "delete the file to import all passwords again",
@@ -35,11 +42,22 @@ class PasswordImportState:
 
     def is_imported(self, account: Account, field: str) -> bool:
         """Return whether the last import into the account had this password field."""
-        return self._digests.get(_identify(account)) == _compute_digest(account, field)
+        return self._digests.get(_identify(account)) == self._compute_digest(field)
+
+    def is_inherited(self, account: Account, field: str, users: Container[str]) -> bool:
+        """Return whether the field was imported into a possible predecessor of the account.
+
+        A restore creates a new account with the same name. After a rename, the old name is no
+        longer one of the file's `users`, which are in lower case.
+        """
+        if _identify(account) in self._digests:
+            return False
+        names = self._earlier_names.get(self._compute_digest(field), set())
+        return account.account_id in names or any(each.lower() not in users for each in names)
 
     def record(self, account: Account, field: str) -> None:
         """Record that a password field was imported into the account."""
-        self._digests[_identify(account)] = _compute_digest(account, field)
+        self._digests[_identify(account)] = self._compute_digest(field)
 
     def save(self, *, dry_run: bool) -> list[str]:
         """Write the state, or return a warning, because the source may be a read-only mount."""
@@ -49,16 +67,16 @@ class PasswordImportState:
         try:
             private_files.check_writable(self.path.parent)
             if self._digests and not dry_run:
-                private_files.replace(self.path, json.dumps(self._digests).encode())
+                saved = {"salt": self._salt.hex(), "digests": self._digests}
+                private_files.replace(self.path, json.dumps(saved).encode())
         except OSError as error:
             return [f"{self.path} cannot be written ({error.strerror}), {consequence}"]
         return []
+
+    def _compute_digest(self, field: str) -> str:
+        return hmac.digest(self._salt, json.dumps(field).encode(), "sha256").hex()
 
 
 def _identify(account: Account) -> str:
     """Return a key that differs for a recreated account, and for one of another cluster."""
     return f"{account.account_id} {account.incarnation} {account.created_time_ms}"
-
-
-def _compute_digest(account: Account, field: str) -> str:
-    return hashlib.sha256(json.dumps([_identify(account), field]).encode()).hexdigest()

@@ -17,7 +17,7 @@ from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient, Consistency
 from mailraft.passwords import hashes as passwords
 from mailraft.v1.account_pb2 import Account
-from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire import errors, feature_levels, limits, tokens
 
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.
 _LINE_ERRORS = (
@@ -69,6 +69,7 @@ class AccountImport:
         self._report = AccountImportReport()
         self._level = feature_levels.FIRST
         self._new_names = NewNameCheck(client)
+        self._users: set[str] = set()
 
     async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
         """Import all entries. Raises MailraftError if the cluster fails."""
@@ -76,7 +77,9 @@ class AccountImport:
         first_lines: dict[str, int] = {}
         # Dovecot looks up users in lower case, so a lower-case line takes precedence over other
         # spellings.
-        for entry in sorted(entries, key=lambda each: each.user != each.user.lower()):
+        ordered = sorted(entries, key=lambda each: each.user != each.user.lower())
+        self._users = {each.user.lower() for each in ordered}
+        for entry in ordered:
             try:
                 if not entry.user:
                     raise ValueError(entry.error)
@@ -115,7 +118,7 @@ class AccountImport:
             await self._check_new(account)
         # Writing the same password again would undo a later rehash, change or deletion.
         state, password = self._state, entry.password if stored else ""
-        is_unchanged = bool(state and existing and state.is_imported(existing, password))
+        is_unchanged = existing is not None and await self._was_imported(existing, password)
         if not self._dry_run:
             await self._write(entry, account, "" if is_unchanged else stored, exists=exists)
             if state and (written := existing or await self._find_account(account)):
@@ -132,6 +135,21 @@ class AccountImport:
             self._add_notice(entry, f"imported without a password, because {entry.locked}")
         if account != entry.user:
             self._add_notice(entry, f"imported in lower case as {account}")
+
+    async def _was_imported(self, account: Account, password: str) -> bool:
+        if self._state is None:
+            return False
+        if not self._state.is_inherited(account, password, self._users):
+            return self._state.is_imported(account, password)
+        # An account that is still unused needs its password, for example after a trial migration.
+        restore_epoch, _ = tokens.decode_incarnation(account.incarnation)
+        return bool(
+            restore_epoch
+            or account.last_login_time_ms
+            or await self._client.list_passwords(
+                account.account_id, consistency=Consistency.LINEARIZABLE
+            )
+        )
 
     def _disables(self, entry: PasswdEntry) -> bool:
         return entry.disabled and self._level >= feature_levels.SESSIONS

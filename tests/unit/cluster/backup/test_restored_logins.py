@@ -8,6 +8,9 @@ from unittest import mock
 import pytest
 
 from backed_up_shard import CLUSTER, START_MS, BackedUpShard
+from mailraft.accounts.logins import passwd_file
+from mailraft.accounts.logins.import_state import PasswordImportState
+from mailraft.accounts.logins.importing import AccountImport
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.restore import (
@@ -155,3 +158,30 @@ async def test_forwarding_is_not_restored_into_another_account(tmp_path: Path) -
         assert result.notes == ["forwarding is not restored into another account"]
         await restore_account(store, CLUSTER, target, "alice")
         assert dict((await client.get_account("alice")).attributes) == attributes
+
+
+@pytest.mark.slow
+async def test_a_repeated_import_follows_a_cluster_restore(tmp_path: Path) -> None:
+    """The passwd-file of a migration does not bring its password into the restored cluster."""
+    store, file = back_up_alice(tmp_path, {}), tmp_path / "users"
+    file.write_text("alice:{PLAIN}old")
+
+    async def import_file(client) -> int:
+        state = PasswordImportState(file)
+        importer = AccountImport(client, create=True, dry_run=False, state=state)
+        report = await importer.run(passwd_file.parse(file.read_bytes()))
+        assert not report.refused + state.save(dry_run=False)
+        return report.passwords
+
+    async with run_three_nodes(tmp_path / "lost") as cluster, cluster.client() as client:
+        assert await import_file(client) == 1
+    async with (
+        run_three_nodes(tmp_path / "nodes") as cluster,
+        cluster.client() as client,
+        BackupNodeClient(cluster.map, Insecure()) as nodes,
+    ):
+        await restore_cluster(store, CLUSTER, RestoreTarget(client, nodes))
+        for name in ("", "phone"):
+            await client.delete_password("alice", name)
+        assert await import_file(client) == 0
+        assert not await client.list_passwords("alice")

@@ -376,3 +376,38 @@ def test_repeated_import_applies_only_changed_passwords(admin: Admin, field: str
     assert admin.can_log_in("ann", "new")
     admin.file.with_name("users.import.json").write_text("[")
     assert "cannot be read" in admin.import_(f"ann:{field}", status=ExitCode.USAGE).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_repeated_import_follows_a_rename(admin: Admin, is_deleted: bool) -> None:
+    """A line that only has a new name does not bring back a changed or deleted password."""
+    admin.import_(f"ann:{HASH}", "--create")
+    if is_deleted:
+        admin.client.record_login("ann", int(time.time() * 1000))
+        admin.client.delete_password("ann")
+    else:
+        admin.client.set_password("ann", passwords.hash_password("changed"))
+    admin.run("rename", "ann", "anna", "--yes")
+    for _ in range(2):
+        assert "1 passwords were not imported again" in admin.import_(f"anna:{HASH}").stderr
+        assert not admin.can_log_in("anna")
+    admin.import_("anna:{PLAIN}new")
+    assert admin.can_log_in("anna", "new")
+    admin.import_(f"anna:{HASH}")
+    assert admin.can_log_in("anna")
+
+
+@pytest.mark.slow
+def test_repeated_import_into_other_accounts(admin: Admin) -> None:
+    """An unused account and a new user get the password, but the next owner of a name does not."""
+    lines = f"ann:{HASH}\nbob:{HASH}\n"
+    admin.import_(lines, "--create")
+    for name in ("ann", "bob"):
+        admin.client.delete_account(name)
+        admin.client.create_account(name)
+    admin.client.create_account("eve")
+    for name in ("bob", "eve"):
+        admin.client.set_password(name, passwords.hash_password("other"))
+    admin.import_(f"{lines}eve:{HASH}")
+    assert [name for name in ("ann", "bob", "eve") if admin.can_log_in(name)] == ["ann", "eve"]
