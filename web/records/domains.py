@@ -11,6 +11,7 @@ from contextlib import aclosing, suppress
 
 from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.common.errors import SettingsError
 from mailraft.web.records.admins import POINTERS_PREFIX, AdminRecords
 from mailraft.web.records.store import WebRecordStore
 from mailraft.web.records.tokens import TOKENS_PREFIX, ApiTokens
@@ -35,6 +36,7 @@ async def revoke_domain(
 
     `domain` is in its ASCII form, and `new_names` maps its accounts to their new names. A token or
     an admin without another domain is removed. A concurrent change raises EtagMismatchError.
+    Raises SettingsError if the web key cannot decrypt a record, which may then keep the domain.
     """
     return [
         *await _revoke_from_tokens(records, domain, dry_run=dry_run),
@@ -46,8 +48,8 @@ async def _revoke_from_tokens(records: WebRecordStore, domain: str, *, dry_run: 
     tokens, warnings = ApiTokens(records), []
     for name, token in (await tokens.list()).items():
         if token is None:
-            warnings.append(_describe_invalid(f"the token {name}", domain))
-        elif domain in (token.authority.domains or ()):
+            raise _describe_invalid(f"the token {name}", f"token revoke {name}")
+        if domain in (token.authority.domains or ()):
             is_only_domain = token.authority.domains == (domain,)
             effect = "be revoked" if is_only_domain else f"no longer manage {domain}"
             warnings.append(
@@ -68,7 +70,7 @@ async def _revoke_from_admins(
     for name in await admins.list_names():
         if (admin := valid.get(name)) is None:
             if await is_admin(records.client, name):
-                warnings.append(_describe_invalid(f"the admin {name}", domain))
+                raise _describe_invalid(f"the admin {name}", f"admin remove {name}")
         elif name in new_names:  # The record is deleted together with the old account.
             warnings.append(
                 f"{new_names[name]} will not be an admin until you run `mailraft admin add` for it"
@@ -86,5 +88,9 @@ async def _revoke_from_admins(
     return warnings
 
 
-def _describe_invalid(holder: str, domain: str) -> str:
-    return f"{holder} is not valid under this web key, and may keep {domain} if the key is wrong"
+def _describe_invalid(holder: str, removal: str) -> SettingsError:
+    return SettingsError(
+        f"{holder} is not valid under this web key, so the old domain cannot be removed from it",
+        "name the cluster's web key with --key-file; if the key was replaced or the cluster "
+        f"was restored, run: mailraft {removal}",
+    )

@@ -99,10 +99,6 @@ def test_a_domain_rename_revokes_the_authority_over_the_old_domain():
     refused = run_line(command)
     assert refused.exit_code == 2, list_managed_domains()
     assert "--key-file" in refused.stderr
-    Path("wrong").write_text("cd" * 32)
-    warnings = run_line(f"{command} --key-file wrong --dry-run").stderr
-    assert "token only is not valid" in warnings
-    assert "admin only@other.test is not valid" in warnings
     warnings = run_line(f"{command} --key-file key --dry-run").stderr
     for name in ("token only", "token both", "admin only@", "admin both@", "anna@new.test"):
         assert name in warnings
@@ -117,6 +113,28 @@ def test_a_domain_rename_revokes_the_authority_over_the_old_domain():
         "global@other.test": None,
     }
     assert run("token list")[0] == token | {"domains": ["other.test"]}
+
+
+@pytest.mark.parametrize(
+    ("creation", "removal"),
+    [
+        ("token create panel", "token revoke panel"),
+        ("admin add bob@other.test", "admin remove bob@other.test"),
+    ],
+)
+def test_a_domain_rename_refuses_a_wrong_web_key(creation, removal):
+    """Nothing is renamed while a record may keep the domain, and the suggested command helps."""
+    for name in ("anna@old.test", "bob@other.test"):
+        run_line(f"account create {name}")
+    run(f"{creation} --domain old.test")
+    Path("key").write_text("cd" * 32)
+    command = "domain rename old.test new.test --yes"
+    refused = run_line(f"{command} --key-file key")
+    assert refused.exit_code == 2
+    assert f"mailraft {removal}" in refused.stderr
+    assert "new.test" not in run_line("account list").stdout
+    run(removal)
+    assert run(command)["accounts"] == ["anna@new.test"]
 
 
 @pytest.mark.parametrize("_node", [4], indirect=True)
