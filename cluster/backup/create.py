@@ -29,7 +29,7 @@ from mailraft.cluster.backup.format.manifest import (
     compute_tag,
     find_reusable_shard,
     format_backups_prefix,
-    list_backups,
+    list_intact_backups,
 )
 from mailraft.cluster.backup.format.store import BackupReservation, BackupStore
 from mailraft.cluster.backup.layout import BackupLayout
@@ -81,8 +81,8 @@ async def create(
         await nodes.refresh_map()
         await StoreOwnership(nodes, store).confirm()
         cluster_id = nodes.map.cluster_id
-        earlier = await call_store(store, list_backups, store, cluster_id)
-        parent = None if full else await call_store(store, find_parent, store, earlier)
+        earlier, damaged = await call_store(store, list_intact_backups, store, cluster_id)
+        parent = None if full else await call_store(store, find_parent, store, earlier, damaged)
         began_ms = time.time_ns() // 1_000_000
         backup_id = generate_backup_id(began_ms)
         name = format_backups_prefix(cluster_id) + backup_id
@@ -120,12 +120,18 @@ async def create(
         return manifest
 
 
-def find_parent(store: BackupStore, earlier: list[BackupManifest]) -> BackupManifest | None:
+def find_parent(
+    store: BackupStore, earlier: list[BackupManifest], damaged: Iterable[str] = ()
+) -> BackupManifest | None:
     """Return the backup whose chunks a new one reuses, or None if the new one must be full.
 
     Chunks are not reused across a key rotation, or the old key could never be retired.
+    `damaged` names the damaged manifests. If the newest is among them, no older backup takes its
+    place, because a concurrent prune that can read the newest may remove the older ones.
     """
-    return earlier[-1] if earlier and store.has_current_key(earlier[-1].name) else None
+    if not earlier or max(damaged, default="") > earlier[-1].name:
+        return None
+    return earlier[-1] if store.has_current_key(earlier[-1].name) else None
 
 
 def generate_backup_id(started_ms: int) -> str:

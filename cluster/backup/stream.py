@@ -16,8 +16,9 @@ from functools import partial
 
 from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.format.archive import IDLE_HEAD_S, ArchivePosition, LogArchive
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.history import compute_history
-from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_backups
+from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_intact_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, StoreUnavailableError
 from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.ownership import StoreOwnership, StoreSharedError
@@ -295,8 +296,9 @@ class LogArchiver:
         except StoreBusyError as error:
             log.warning("could not prune the backup store, and will try again: %s", error)
             self._prune_retry_s = time.monotonic() + PRUNE_RETRY_S
-        except StoreSharedError as error:
-            log.error("%s; see docs/backup.md", error)  # noqa: TRY400  # A traceback adds nothing.
+        except (StoreSharedError, DamagedBackupError) as error:
+            # A traceback adds nothing.
+            log.error("nothing was pruned: %s; see docs/backup.md", error)  # noqa: TRY400
 
     async def _write_positions(self, *, force_segment: bool) -> None:
         add = partial(
@@ -305,7 +307,9 @@ class LogArchiver:
         await call_store(self.store, add)
 
     async def _list_backups(self) -> list[BackupManifest]:
-        return await call_store(self.store, list_backups, self.store, self.nodes.map.cluster_id)
+        """Return the intact backups. Each base backup and each prune reports the damaged ones."""
+        cluster_id = self.nodes.map.cluster_id
+        return (await call_store(self.store, list_intact_backups, self.store, cluster_id))[0]
 
     async def _is_backup_due(self) -> bool:
         if not self.schedule.every_s or time.monotonic() < self._next_attempt_s:

@@ -23,6 +23,7 @@ from mailraft.cluster.cli.output import (
     fail,
     print_result,
     print_text,
+    print_warnings,
     report_errors,
 )
 from mailraft.cluster.cli.quantities import make_duration_parser, parse_mebibytes
@@ -337,11 +338,13 @@ def open_store(
 def _find_parent_id(location: str, key_file: Path | None, cluster_id: str) -> str:
     """Return the ID of the backup that the next one would build on, without writing anything."""
     from mailraft.cluster.backup.create import find_parent
-    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.format.manifest import list_intact_backups
     from mailraft.cluster.backup.stores.opening import open_for_dry_run
 
     store = open_for_dry_run(location, key_file)
-    parent = find_parent(store, list_backups(store, cluster_id)) if store is not None else None
+    if store is None:
+        return ""
+    parent = find_parent(store, *list_intact_backups(store, cluster_id))
     return parent.id if parent is not None else ""
 
 
@@ -356,9 +359,13 @@ async def _take_backup(
     is_log_archived: bool = False,
 ) -> BackupManifest:
     from mailraft.cluster.backup.create import create as create_backup
-    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.format.manifest import (
+        describe_skipped_manifest,
+        list_intact_backups,
+    )
 
-    existing = await call_store(store, list_backups, store, nodes.map.cluster_id)
+    existing, damaged = await call_store(store, list_intact_backups, store, nodes.map.cluster_id)
+    print_warnings([describe_skipped_manifest(name) for name in damaged])
     settings = await session.operator.settings()
     with show_progress("backing up", existing[-1].size_bytes if existing else 0) as bar:
         manifest = await create_backup(
@@ -378,14 +385,14 @@ async def _take_backup(
 def _print_stream_plan(
     session: CommandSession, cluster_id: str, location: str, key_file: Path | None, keep: int
 ) -> None:
-    from mailraft.cluster.backup.format.manifest import list_backups
+    from mailraft.cluster.backup.format.manifest import list_intact_backups
     from mailraft.cluster.backup.stores.opening import open_for_dry_run
 
     store = open_for_dry_run(location, key_file)
-    manifests = list_backups(store, cluster_id) if store is not None else []
+    manifests, damaged = list_intact_backups(store, cluster_id) if store is not None else ([], [])
     ids = [each.id for each in manifests]
     # Pruning follows a new backup, which counts as one of those that are kept.
-    pruned = ids[: max(0, len(ids) + 1 - keep)] if keep else []
+    pruned = ids[: max(0, len(ids) + 1 - keep)] if keep and not damaged else []
     start = f"continue after backup {ids[-1]}" if ids else "take a base backup"
     line = f"{start}, and archive the log in {location}"
     if pruned:

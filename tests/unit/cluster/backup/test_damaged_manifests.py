@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard
+from backed_up_shard import CLUSTER, GROUP, START_MS, BackedUpShard, ShardNodes
+from mailraft.cluster.backup.create import create, find_parent
 from mailraft.cluster.backup.format.archive import LogArchive
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.manifest import list_backups, list_intact_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring import restore
+from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
+from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
 from mailraft.cluster.cli import app
 from mailraft.wire.credentials import Insecure
 from three_nodes import run_three_nodes
@@ -91,3 +97,36 @@ def test_list_shows_the_intact_backups(tmp_path: Path) -> None:
     assert [each["id"] for each in json.loads(result.stdout)["backups"]] == ["b-1"]
     assert result.exit_code == 1
     assert "b-2 is damaged" in result.stderr
+
+
+@pytest.mark.parametrize(("damaged", "expected"), [("b-1", "b-2"), ("b-2", None)])
+def test_only_the_newest_backup_is_a_parent(tmp_path: Path, damaged, expected) -> None:
+    """A new backup is a full one if the newest manifest is damaged."""
+    store = make_store(tmp_path, damaged)
+    parent = find_parent(store, *list_intact_backups(store, CLUSTER))
+    assert (parent and parent.id) == expected
+
+
+async def test_the_stream_continues_and_prunes_nothing(tmp_path: Path, caplog) -> None:
+    """New mail is backed up and archived, and pruning resumes when the manifest is deleted."""
+    store = DirectoryStore(tmp_path / "store", create=True)
+    with closing(BackedUpShard(tmp_path / "shard")) as shard:
+        shard.create("alice")
+        nodes = ShardNodes(shard)
+        damaged = await create(nodes, store)
+        store.put(damaged.name, store.get(damaged.name)[:-1])
+        shard.deliver("alice", b"Subject: 1\r\n\r\n", 10)
+        archiver = LogArchiver(
+            nodes, store, lambda: create(nodes, store), schedule=BackupSchedule(keep=1), segment_s=0
+        )
+        await archiver.begin()
+        shard.deliver("alice", b"Subject: 2\r\n\r\n", 20)
+        await archiver.step()
+        assert f"nothing was pruned: {damaged.name}" in caplog.text
+        assert all(store.has(each.name) for each in damaged.chunks())
+
+        store.delete(damaged.name)
+        prune(store, CLUSTER, 1)
+        [newest] = list_backups(store)
+        assert all(store.has(each.name) for each in newest.chunks())
+        assert [each.index for each in LogAfterBackup(store, newest, GROUP)] == [shard.index]
