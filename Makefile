@@ -67,7 +67,7 @@ demo: $(VENV) ## start a cluster, deliver mail and kill a node (CORPUS=directory
 	@$(BIN)/python -m examples.demo $${CORPUS:+--corpus "$$CORPUS"}
 
 .PHONY: test
-test: $(VENV) ## run the fast tests (about 6 minutes on two cores; needs no root)
+test: $(VENV) ## run the fast tests (about 5 minutes on two cores; needs no root)
 	@$(call run_tests,not slow)
 
 .PHONY: suites

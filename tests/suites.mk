@@ -20,6 +20,10 @@ LONG_CLUSTER_TESTS := $(foreach subject,\
 	tests/system/cluster/test_$(subject).py)
 CLUSTER_TESTS := $(filter-out $(LONG_CLUSTER_TESTS),$(wildcard tests/system/cluster/test_*.py))
 SMOKE_TESTS := \
+	tests/system/cluster/test_sessions.py::test_connections_are_administered_across_gateways \
+	tests/sim/query_model/test_query_model.py::test_queries_agree_with_the_model \
+	tests/system/cluster/test_plain_callers.py::test_every_server_serves_every_account \
+	tests/system/cluster/test_local.py::test_different_shard_count_is_rejected \
 	tests/system/faults/test_kills.py::test_kill_each_node_in_turn \
 	tests/system/quorum/test_levels.py::test_levels_with_one_node_down \
 	tests/system/quorum/test_default_reads.py::test_no_read_is_stale_during_a_failover \

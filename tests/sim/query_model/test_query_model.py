@@ -5,6 +5,7 @@ from tests.sim.query_model.run import STEPS, run_scenario
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.slow
 async def test_queries_agree_with_the_model(tmp_path):
     """Pages, list changes and thread counts are exact on every replica during random writes."""
     counts = Counter()

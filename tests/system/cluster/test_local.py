@@ -82,6 +82,7 @@ async def test_a_restart_keeps_the_data(tmp_path: Path) -> None:
                     assert await read_inbox(client, account) == messages
 
 
+@pytest.mark.slow
 async def test_different_shard_count_is_rejected(tmp_path: Path) -> None:
     """An existing cluster cannot be restarted with a different number of shards."""
     async with LocalCluster(tmp_path, LocalOptions(nodes=1, shards=1)) as cluster:

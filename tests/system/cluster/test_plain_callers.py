@@ -75,6 +75,7 @@ async def callers(cluster: LocalCluster) -> AsyncIterator[list[PlainCaller]]:
         yield connected
 
 
+@pytest.mark.slow
 async def test_every_server_serves_every_account(callers: list[PlainCaller]) -> None:
     """A write through any server is visible at once in the calls and streams of any other."""
     raw = make_mail(200)

@@ -136,6 +136,7 @@ def _administer(cluster: LocalCluster, one: GatewayProcess, two: GatewayProcess)
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 async def test_connections_are_administered_across_gateways(tmp_path: Path) -> None:
     """Only an operator lists and kicks, also through a router, and a frozen gateway catches up."""
     async with LocalCluster(tmp_path / "cluster", LocalOptions(nodes=3, shards=1)) as cluster:

@@ -105,6 +105,7 @@ def test_every_alert_is_documented() -> None:
     ],
     ids=" ".join,
 )
+@pytest.mark.slow
 def test_promtool(arguments: tuple[str, ...]) -> None:
     """The rules are well formed, and each fires on its cause."""
     result = subprocess.run(

@@ -118,6 +118,7 @@ def test_many_cores_get_several_processes(admin: Administrator) -> None:
     assert gateways[0].server.startswith(get_address(2))
 
 
+@pytest.mark.slow
 def test_extra_settings_reach_the_hosts_with_their_files(admin: Administrator) -> None:
     """A host's own settings override the common ones, and a changed secret causes a restart."""
     admin.directory.mkdir()

@@ -137,6 +137,7 @@ async def test_a_session_read_waits_for_min_state(monkeypatch: pytest.MonkeyPatc
         assert (await reading).state == result.state
 
 
+@pytest.mark.slow
 async def test_a_follower_confirms_that_an_account_is_missing() -> None:
     """A SESSION read reports a missing account only after a quorum has confirmed it.
 
