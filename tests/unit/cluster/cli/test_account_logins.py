@@ -60,6 +60,11 @@ class Admin:
             self.client.check_password(account, password)
         except errors.LoginFailedError:
             return False
+        # The node records a login in the background, which must not overlap the next dry run.
+        deadline_s = time.monotonic() + 30
+        while not self.client.get_account(account).last_login_time_ms:
+            assert time.monotonic() < deadline_s, "the login was not recorded"
+            time.sleep(0.01)
         return True
 
 
