@@ -64,7 +64,7 @@ last-release:
 	@PYTHONPATH=tools "$(PYTHON)" -c 'from tests.compat.upgrade import release; release.install_release()'
 
 .PHONY: smoke
-smoke: $(VENV) ## a short selection from the fault, quorum, backup, cold storage and upgrade suites
+smoke: $(VENV) ## a short selection from the slow, fault, quorum, backup, cold storage and upgrade suites
 	@$(PYTEST) $(SMOKE_TESTS)
 
 .PHONY: cluster

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hmac
 import json
 import secrets
-from collections.abc import Container
+from collections.abc import Iterable
 from pathlib import Path
 
 from mailraft.common import private_files
@@ -20,18 +20,17 @@ from mailraft.v1.account_pb2 import Account
 class PasswordImportState:
     """The digest of the password field that was last imported into each account."""
 
-    def __init__(self, source: Path) -> None:
-        """Read the state of a passwd-file. Raises SettingsError if it is unreadable or invalid."""
+    def __init__(self, source: Path, users: Iterable[str]) -> None:
+        """Read the state of a passwd-file with these users, or raise SettingsError."""
         self._is_regular_file = source.is_file()
         self.path = Path(f"{source.resolve()}.import.json")
         self._salt = secrets.token_bytes(16)
         self._digests: dict[str, str] = {}
-        self._earlier_names: dict[str, set[str]] = {}  # The keys are digests.
+        self._earlier: set[tuple[str, str]] = set()  # These are pairs of a name and a digest.
         try:
             saved = json.loads(self.path.read_bytes())
             self._salt, self._digests = bytes.fromhex(saved["salt"]), dict(saved["digests"])
-            for key, digest in self._digests.items():
-                self._earlier_names.setdefault(digest, set()).add(key.rsplit(" ", 2)[0])
+            self._earlier = {(key.rsplit(" ", 2)[0], each) for key, each in self._digests.items()}
         except FileNotFoundError:
             pass
         except (OSError, ValueError, TypeError, KeyError) as error:
@@ -39,21 +38,23 @@ class PasswordImportState:
                 f"the import state {self.path} cannot be read: {error}",
                 "delete the file to import all passwords again",
             ) from None
+        names = {each.lower() for each in users}
+        self._orphaned_digests = {each for name, each in self._earlier if name.lower() not in names}
 
     def is_imported(self, account: Account, field: str) -> bool:
         """Return whether the last import into the account had this password field."""
         return self._digests.get(_identify(account)) == self._compute_digest(field)
 
-    def is_inherited(self, account: Account, field: str, users: Container[str]) -> bool:
+    def is_inherited(self, account: Account, field: str) -> bool:
         """Return whether the field was imported into a possible predecessor of the account.
 
         A restore creates a new account with the same name. After a rename, the old name is no
-        longer one of the file's `users`, which are in lower case.
+        longer in the file.
         """
         if _identify(account) in self._digests:
             return False
-        names = self._earlier_names.get(self._compute_digest(field), set())
-        return account.account_id in names or any(each.lower() not in users for each in names)
+        digest = self._compute_digest(field)
+        return (account.account_id, digest) in self._earlier or digest in self._orphaned_digests
 
     def record(self, account: Account, field: str) -> None:
         """Record that a password field was imported into the account."""

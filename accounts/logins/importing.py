@@ -69,7 +69,6 @@ class AccountImport:
         self._report = AccountImportReport()
         self._level = feature_levels.FIRST
         self._new_names = NewNameCheck(client)
-        self._users: set[str] = set()
 
     async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
         """Import all entries. Raises MailraftError if the cluster fails."""
@@ -77,9 +76,7 @@ class AccountImport:
         first_lines: dict[str, int] = {}
         # Dovecot looks up users in lower case, so a lower-case line takes precedence over other
         # spellings.
-        ordered = sorted(entries, key=lambda each: each.user != each.user.lower())
-        self._users = {each.user.lower() for each in ordered}
-        for entry in ordered:
+        for entry in sorted(entries, key=lambda each: each.user != each.user.lower()):
             try:
                 if not entry.user:
                     raise ValueError(entry.error)
@@ -139,7 +136,7 @@ class AccountImport:
     async def _was_imported(self, account: Account, password: str) -> bool:
         if self._state is None:
             return False
-        if not self._state.is_inherited(account, password, self._users):
+        if not self._state.is_inherited(account, password):
             return self._state.is_imported(account, password)
         # An account that is still unused needs its password, for example after a trial migration.
         restore_epoch, _ = tokens.decode_incarnation(account.incarnation)

@@ -105,8 +105,8 @@ async def import_(
     from mailraft.accounts.logins.import_state import PasswordImportState
     from mailraft.accounts.logins.importing import AccountImport
 
-    entries = passwd_file.parse(file.read_bytes())
-    state = PasswordImportState(file)
+    entries = list(passwd_file.parse(file.read_bytes()))
+    state = PasswordImportState(file, (each.user for each in entries))
     importer = AccountImport(session.client, create=create, dry_run=dry_run, state=state)
     try:
         report = await importer.run(entries)

@@ -167,7 +167,7 @@ async def test_a_repeated_import_follows_a_cluster_restore(tmp_path: Path) -> No
     file.write_text("alice:{PLAIN}old")
 
     async def import_file(client) -> int:
-        state = PasswordImportState(file)
+        state = PasswordImportState(file, ["alice"])
         importer = AccountImport(client, create=True, dry_run=False, state=state)
         report = await importer.run(passwd_file.parse(file.read_bytes()))
         assert not report.refused + state.save(dry_run=False)
