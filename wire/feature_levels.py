@@ -33,7 +33,7 @@ from google.protobuf.message import Message
 
 from mailraft.wire import errors
 
-LEVEL = 5  # This is the highest level that this release supports.
+LEVEL = 6  # This is the highest level that this release supports.
 FIRST = 1  # This level applies where none is recorded.
 # Nodes know the cluster's undelete window, and commands carry it.
 UNDELETE_WINDOW = 2
@@ -99,7 +99,9 @@ EXPIRY = 5
 # Disabling or enabling an account ends its sessions in the web process.
 WEB_SESSIONS = 5
 # This table maps each feature level to the release that introduced it.
-VERSIONS = MappingProxyType({1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"})
+VERSIONS = MappingProxyType(
+    {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
+)
 
 # A node sends its feature level under this key in the response to a Hello.
 _METADATA_KEY = "mailraft-feature-level"

@@ -140,7 +140,7 @@ def test_a_feature_level_is_enabled_once_and_never_decreases() -> None:
 def test_replica_stops_at_an_unsupported_level() -> None:
     """A replica does not apply a command that enables a feature level above its own."""
     meta = MetaDriver(build_old_map())
-    with pytest.raises(UnknownFormatError, match="supports only up to level 5"):
+    with pytest.raises(UnknownFormatError, match="supports only up to level 6"):
         meta.run(enable_level=meta_pb2.EnableLevel(feature_level=6))
 
 
@@ -335,12 +335,12 @@ def test_map_with_a_higher_level_is_rejected(tmp_path: Path) -> None:
     newer.CopyFrom(later)
     newer.feature_level, newer.epoch = feature_levels.LEVEL + 1, 9
     with pytest.raises(
-        TooOldError, match="feature level 6, but this version supports only up to level 5"
+        TooOldError, match="feature level 7, but this version supports only up to level 6"
     ):
         maps.install(newer)
     assert maps.epoch == later.epoch
     mapfile.save(tmp_path / "map.json", newer)
-    with pytest.raises(TooOldError, match="this version supports only up to level 5"):
+    with pytest.raises(TooOldError, match="this version supports only up to level 6"):
         mapfile.load(tmp_path / "map.json")
 
 
@@ -372,7 +372,7 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as rejection:
             await _exchange(address, hello)
         assert rejection.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        assert "node 2 supports only 1: it needs 0.6.0" in (rejection.value.details() or "")
+        assert "node 2 supports only 1: it needs 0.7.0" in (rejection.value.details() or "")
     finally:
         await nodes.stop(1)
 
