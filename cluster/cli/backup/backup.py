@@ -1,11 +1,10 @@
-"""The `mailraft backup` commands: create, list, verify and prune backups, and archive the log."""
+"""The `mailraft backup` commands that create and prune backups, and archive the log."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import math
-import time
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -13,22 +12,22 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.backup.concurrency import call_store
-from mailraft.cluster.backup.time_format import format_time
-from mailraft.cluster.cli.backup import keys
-from mailraft.cluster.cli.backup.options import KeyFileOption, StoreOption
+from mailraft.cluster.cli.backup import inspection, keys
+from mailraft.cluster.cli.backup.options import (
+    ClusterIdOption,
+    KeyFileOption,
+    StoreOption,
+    open_store,
+)
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
-    emit,
-    fail,
     print_result,
-    print_text,
     print_warnings,
     report_errors,
 )
 from mailraft.cluster.cli.quantities import make_duration_parser, parse_mebibytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
-from mailraft.cluster.errors import ExitCode
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
@@ -45,23 +44,6 @@ app = typer.Typer(
 
 app.add_typer(keys.app)
 
-ClusterIdOption = Annotated[
-    str,
-    typer.Option(
-        "--of",
-        metavar="CLUSTER",
-        help="Cluster ID, if the store holds backups of several clusters.",
-    ),
-]
-ScratchOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--scratch",
-        metavar="FOLDER",
-        help="Directory for temporary files, with space for one shard. Default: the system's "
-        "temporary directory.",
-    ),
-]
 RateOption = Annotated[
     int,
     typer.Option(
@@ -115,7 +97,7 @@ async def create(
             return
         backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
         manifest = await _take_backup(session, nodes, backup_store, full, rate, skip_lost_bodies)
-    session.print_result(_format_summary(manifest), _to_json(manifest))
+    session.print_result(_format_summary(manifest), inspection.manifest_to_json(manifest))
 
 
 @app.command()
@@ -171,7 +153,7 @@ async def stream(
 
         def print_backup(manifest: BackupManifest, reason: str) -> None:
             line = f"{_format_summary(manifest)}: {reason}"
-            session.print_result(line, {**_to_json(manifest), "why": reason})
+            session.print_result(line, {**inspection.manifest_to_json(manifest), "why": reason})
 
         archiver = LogArchiver(
             nodes,
@@ -187,102 +169,8 @@ async def stream(
                 await archiver.run()
 
 
-@app.command("list")
-def list_(
-    store: StoreOption,
-    of: ClusterIdOption = "",
-    key_file: KeyFileOption = None,
-    output: OutputOption = Output.TABLE,
-) -> None:
-    """List backups and show how far the log is archived.
-
-    Example: mailraft backup list --store /srv/backup
-    """
-    from mailraft.cluster.backup.format.archive import read_head
-    from mailraft.cluster.backup.format.manifest import (
-        describe_skipped_manifest,
-        list_intact_backups,
-    )
-    from mailraft.cluster.cli.describe import format_size
-
-    with report_errors(output):
-        backup_store, cluster_id = open_store(store, of, key_file)
-        manifests, damaged = list_intact_backups(backup_store, cluster_id)
-        heads = read_head(backup_store, cluster_id)
-    until_ms = min((each.time_ms for each in heads.values()), default=0)
-    document = {
-        "cluster": cluster_id,
-        "archived_until_ms": until_ms,
-        "backups": [_to_json(each) for each in manifests],
-    }
-    rows = [
-        (
-            each.id,
-            format_time(each.began_ms),
-            len(each.shards),
-            sum(shard.accounts for shard in each.shards),
-            sum(shard.messages for shard in each.shards),
-            format_size(each.size_bytes),
-            format_size(each.new_bytes),
-            each.parent or "-",
-        )
-        for each in manifests
-    ]
-    headers = ("BACKUP", "STARTED", "SHARDS", "ACCOUNTS", "MESSAGES", "BYTES", "NEW", "PARENT")
-    emit(output, document, headers, rows)
-    if output is Output.TABLE:
-        typer.echo(f"archived until {format_time(until_ms) if until_ms else '-'}")
-    for name in damaged:
-        print_text(describe_skipped_manifest(name), err=True)
-    if damaged:
-        raise typer.Exit(ExitCode.FAILED)
-
-
-@app.command()
-def verify(
-    store: StoreOption,
-    ids: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="[BACKUP]...", help="IDs of the backups to verify. Default: all."),
-    ] = None,
-    of: ClusterIdOption = "",
-    key_file: KeyFileOption = None,
-    scratch: ScratchOption = None,
-    output: OutputOption = Output.TABLE,
-) -> None:
-    """Check that every backup can be restored.
-
-    Reads all data, and restores each shard of each backup into a temporary directory together with
-    the archived log that follows it. Lists any problems and then exits with status 1.
-
-    Example: mailraft backup verify --store /srv/backup
-    """
-    from mailraft.cluster.backup.format.manifest import BackupNotFoundError
-    from mailraft.cluster.backup.verify import verify as verify_backups
-    from mailraft.cluster.cli.describe import format_size
-
-    start_s = time.monotonic()
-    with report_errors(output):
-        backup_store, cluster_id = open_store(store, of, key_file)
-        total = sum(size_bytes for _, size_bytes in backup_store.list(""))
-        with show_progress("verifying", total) as bar:
-            result = verify_backups(
-                backup_store, cluster_id, tuple(ids or ()), bar.advance, scratch_directory=scratch
-            )
-        if ids and result.backups < len(set(ids)) and not result.problems:
-            raise BackupNotFoundError("no such backup", "see: mailraft backup list")
-    for problem in result.problems if output is Output.TABLE else ():
-        print_text(problem, err=True)
-    line = (
-        f"{'DAMAGED' if result.problems else 'OK'} backups={result.backups} shards={result.shards} "
-        f"rows={result.rows} bodies={result.bodies} segments={result.segments} "
-        f"entries={result.entries} bytes={format_size(result.size_bytes)} "
-        f"in {time.monotonic() - start_s:.1f} s"
-    )
-    print_result(output, line, asdict(result))
-    if result.problems:
-        message = f"{len(result.problems)} problems were found"
-        fail(output, "BACKUP_DAMAGED", message, "they are listed above", ExitCode.FAILED)
+app.command("list")(inspection.list_)
+app.command()(inspection.verify)
 
 
 @app.command()
@@ -313,23 +201,6 @@ def prune(
     )
     line += f" freed={format_size(result.freed_bytes)} kept={result.kept}"
     print_result(output, line, {**asdict(result), "dry_run": dry_run}, dry=dry_run)
-
-
-# ---- shared with `mailraft restore` --------------------------------------------------------------
-
-
-def open_store(
-    store: str, requested_cluster_id: str, key_file: Path | None = None
-) -> tuple[BackupStore, str]:
-    """Open the backup store and return it with the ID of the cluster whose backups are used.
-
-    Raises NoStoreError, BackupKeyError or BackupNotFoundError.
-    """
-    from mailraft.cluster.backup.format.manifest import find_only_cluster
-    from mailraft.cluster.backup.stores.opening import open_backup_store
-
-    backup_store = open_backup_store(store, key_file)
-    return backup_store, requested_cluster_id or find_only_cluster(backup_store)
 
 
 # ---- helpers -------------------------------------------------------------------------------------
@@ -423,24 +294,3 @@ def _format_summary(manifest: BackupManifest) -> str:
         f"bytes={format_size(manifest.size_bytes)} new={format_size(manifest.new_bytes)} in "
         f"{elapsed_s:.1f} s"
     )
-
-
-def _to_json(manifest: BackupManifest) -> dict[str, object]:
-    return {
-        "id": manifest.id,
-        "began_ms": manifest.began_ms,
-        "ended_ms": manifest.ended_ms,
-        "parent": manifest.parent,
-        "size_bytes": manifest.size_bytes,
-        "new_bytes": manifest.new_bytes,
-        "shards": [
-            {
-                "shard": each.group,
-                "index": each.index,
-                "accounts": each.accounts,
-                "messages": each.messages,
-                "bodies": each.bodies,
-            }
-            for each in manifest.shards
-        ],
-    }

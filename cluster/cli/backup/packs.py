@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.backup.backup import open_store
-from mailraft.cluster.cli.backup.options import KeyFileOption
+from mailraft.cluster.cli.backup.options import KeyFileOption, open_store
 from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import ExitCode

@@ -13,12 +13,13 @@ import typer
 
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.backup import packs
-from mailraft.cluster.cli.backup.backup import (
+from mailraft.cluster.cli.backup.options import (
     ClusterIdOption,
+    KeyFileOption,
     ScratchOption,
+    StoreOption,
     open_store,
 )
-from mailraft.cluster.cli.backup.options import KeyFileOption, StoreOption
 from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import Output, fail, print_text

@@ -1,0 +1,149 @@
+"""The commands that only read a backup store: `mailraft backup list` and `verify`."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.cli.backup.options import (
+    ClusterIdOption,
+    KeyFileOption,
+    ScratchOption,
+    StoreOption,
+    open_store,
+)
+from mailraft.cluster.cli.output import (
+    Output,
+    OutputOption,
+    emit,
+    fail,
+    print_result,
+    print_text,
+    report_errors,
+)
+from mailraft.cluster.errors import ExitCode
+from mailraft.common.progress import show_progress
+
+if TYPE_CHECKING:
+    from mailraft.cluster.backup.format.manifest import BackupManifest
+
+
+def list_(
+    store: StoreOption,
+    of: ClusterIdOption = "",
+    key_file: KeyFileOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """List backups and show how far the log is archived.
+
+    Example: mailraft backup list --store /srv/backup
+    """
+    from mailraft.cluster.backup.format.archive import read_head
+    from mailraft.cluster.backup.format.manifest import (
+        describe_skipped_manifest,
+        list_intact_backups,
+    )
+    from mailraft.cluster.cli.describe import format_size
+
+    with report_errors(output):
+        backup_store, cluster_id = open_store(store, of, key_file)
+        manifests, damaged = list_intact_backups(backup_store, cluster_id)
+        heads = read_head(backup_store, cluster_id)
+    until_ms = min((each.time_ms for each in heads.values()), default=0)
+    document = {
+        "cluster": cluster_id,
+        "archived_until_ms": until_ms,
+        "backups": [manifest_to_json(each) for each in manifests],
+    }
+    rows = [
+        (
+            each.id,
+            format_time(each.began_ms),
+            len(each.shards),
+            sum(shard.accounts for shard in each.shards),
+            sum(shard.messages for shard in each.shards),
+            format_size(each.size_bytes),
+            format_size(each.new_bytes),
+            each.parent or "-",
+        )
+        for each in manifests
+    ]
+    headers = ("BACKUP", "STARTED", "SHARDS", "ACCOUNTS", "MESSAGES", "BYTES", "NEW", "PARENT")
+    emit(output, document, headers, rows)
+    if output is Output.TABLE:
+        typer.echo(f"archived until {format_time(until_ms) if until_ms else '-'}")
+    for name in damaged:
+        print_text(describe_skipped_manifest(name), err=True)
+    if damaged:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+def verify(
+    store: StoreOption,
+    ids: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[BACKUP]...", help="IDs of the backups to verify. Default: all."),
+    ] = None,
+    of: ClusterIdOption = "",
+    key_file: KeyFileOption = None,
+    scratch: ScratchOption = None,
+    output: OutputOption = Output.TABLE,
+) -> None:
+    """Check that every backup can be restored.
+
+    Reads all data, and restores each shard of each backup into a temporary directory together with
+    the archived log that follows it. Lists any problems and then exits with status 1.
+
+    Example: mailraft backup verify --store /srv/backup
+    """
+    from mailraft.cluster.backup.format.manifest import BackupNotFoundError
+    from mailraft.cluster.backup.verify import verify as verify_backups
+    from mailraft.cluster.cli.describe import format_size
+
+    start_s = time.monotonic()
+    with report_errors(output):
+        backup_store, cluster_id = open_store(store, of, key_file)
+        total = sum(size_bytes for _, size_bytes in backup_store.list(""))
+        with show_progress("verifying", total) as bar:
+            result = verify_backups(
+                backup_store, cluster_id, tuple(ids or ()), bar.advance, scratch_directory=scratch
+            )
+        if ids and result.backups < len(set(ids)) and not result.problems:
+            raise BackupNotFoundError("no such backup", "see: mailraft backup list")
+    for problem in result.problems if output is Output.TABLE else ():
+        print_text(problem, err=True)
+    line = (
+        f"{'DAMAGED' if result.problems else 'OK'} backups={result.backups} shards={result.shards} "
+        f"rows={result.rows} bodies={result.bodies} segments={result.segments} "
+        f"entries={result.entries} bytes={format_size(result.size_bytes)} "
+        f"in {time.monotonic() - start_s:.1f} s"
+    )
+    print_result(output, line, asdict(result))
+    if result.problems:
+        message = f"{len(result.problems)} problems were found"
+        fail(output, "BACKUP_DAMAGED", message, "they are listed above", ExitCode.FAILED)
+
+
+def manifest_to_json(manifest: BackupManifest) -> dict[str, object]:
+    return {
+        "id": manifest.id,
+        "began_ms": manifest.began_ms,
+        "ended_ms": manifest.ended_ms,
+        "parent": manifest.parent,
+        "size_bytes": manifest.size_bytes,
+        "new_bytes": manifest.new_bytes,
+        "shards": [
+            {
+                "shard": each.group,
+                "index": each.index,
+                "accounts": each.accounts,
+                "messages": each.messages,
+                "bodies": each.bodies,
+            }
+            for each in manifest.shards
+        ],
+    }
