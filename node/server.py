@@ -47,6 +47,7 @@ from mailraft.node.cold.monitor import AccessMonitor
 from mailraft.node.cold.reader import ColdReader
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.cold.tasks import ColdTasks
+from mailraft.node.common.command_policies import get_policy
 from mailraft.node.common.interfaces import (
     MAP_FILE,
     META_GROUP,
@@ -750,8 +751,7 @@ class NodeServer:
         if level >= feature_levels.UNDELETE_WINDOW:
             command.undelete_window_ms = self.policy().undelete_window_ms
         action = command.WhichOneof("action")
-        is_step = action in ("do_chore", "expire_messages", "delete_mailbox", "split")
-        if is_step and level >= feature_levels.SMALL_STEPS:
+        if get_policy(command).small_steps and level >= feature_levels.SMALL_STEPS:
             command.step_messages = STEP_MESSAGES
         if command.HasField("do_chore") and level >= feature_levels.MODSEQ_FLOOR:
             command.do_chore.keep_modseq_floor = True

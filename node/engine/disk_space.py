@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import ReplicaId, get_node_number
 from mailraft.node.common.timer import Sleep
+from mailraft.node.engine.admission import adds_data
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.errors import DiskError
 from mailraft.wire import errors
@@ -36,22 +37,6 @@ COLLECT_EVERY_S, COLLECT_EVERY_FULL_S = 3_600.0, 60.0
 # The retry delay for callers when another replica is about to take over as leader. Otherwise the
 # error's default applies.
 NEXT_LEADER_MS = 1_000
-# A gateway claims a queue entry by replacing it on the condition of its etag. A full disk accepts
-# such a replacement up to this size, so that queued mail can still be sent and removed.
-REPLACEMENT_MAX_BYTES = 16 * 1024
-
-_ACTIONS_THAT_ADD_DATA = frozenset(
-    {
-        "create_account",
-        "create_mailbox",
-        "deliver",
-        "append",
-        "undelete_messages",  # The space of these messages was about to be freed.
-        "begin_upload",
-        "upload_part",
-        "derive_again",
-    }
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,17 +147,3 @@ async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) ->
         except DiskError as error:
             log.warning("cannot reclaim the disk space of deleted messages now: %s", error)
         next_run_s = time.monotonic() + COLLECT_EVERY_S
-
-
-def adds_data(command: command_pb2.Command) -> bool:
-    """Return whether a command is one of those that a full disk rejects."""
-    action = command.WhichOneof("action")
-    if action == "write_documents":
-        return any(
-            each.operation == command_pb2.DOCUMENT_OPERATION_PUT
-            and (not each.HasField("if_object") or len(each.content) > REPLACEMENT_MAX_BYTES)
-            for each in command.write_documents.document_changes
-        )
-    return action in _ACTIONS_THAT_ADD_DATA or (
-        action == "copy_messages" and command.copy_messages.duplicate
-    )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.command_policies import POLICIES
 from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, Proposal, View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import native_run, rules, shard_clock
@@ -160,7 +161,7 @@ def _handle(context: CommandContext, command: command_pb2.Command) -> command_pb
             f"log entry {context.entry_index} contains a command that this version does not support"
         )
     # This precedes the lookup of a stored reply, so that only the owner answers a retry.
-    if action not in _MAINTENANCE_COMMANDS and (
+    if not POLICIES[action].foreign_accounts and (
         name := getattr(getattr(command, action), "account_id", "")
     ):
         ownership.check_owned(context.txn, name)
@@ -202,7 +203,7 @@ def _run_deduplicated(
     arguments = getattr(command, action)
     account = rules.encode_account_id(arguments.account_id)
     request_id, fingerprint = command.request_id, command.fingerprint
-    if action in _NAME_SCOPED_COMMANDS:
+    if POLICIES[action].name_scoped:
         request_record = shard_clock.find_duplicate_request(
             context.txn, request_id, account, fingerprint
         )
@@ -247,9 +248,6 @@ _ACCOUNT_COMMANDS: dict[str, tuple[str, _CommandHandler]] = {
     "set_rights": ("rights", grant_commands.set_rights),
     "write_documents": ("documents", documents.write),
 }
-# The request ids of these commands stay valid across incarnations of an account, because a late
-# retry must not delete a new account with the same name.
-_NAME_SCOPED_COMMANDS = frozenset({"create_account", "delete_account", "set_alias"})
 # These commands are idempotent without a stored reply, because their own rows record their
 # progress.
 _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
@@ -266,6 +264,4 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "reset_request_count": shard_clock.reset_request_count,
     "update_name_pointers": name_pointers.update,
 }
-# These commands also run for foreign accounts, which would otherwise block the queue or the scan.
-_MAINTENANCE_COMMANDS = frozenset({"do_chore", "derive_again"})
 _ACTIONS = {*_ACCOUNT_COMMANDS, *_IDEMPOTENT_COMMANDS, "deliver", "read_barrier"}

@@ -6,12 +6,17 @@ Commands of the meta group count as small and belong to no account.
 from __future__ import annotations
 
 from collections.abc import Set
+from operator import attrgetter
 
-from mailraft.internal.v1 import cold_pb2, command_pb2
+from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1.command_policy_pb2 import CommandPolicy
+from mailraft.node.common.command_policies import POLICIES
 from mailraft.node.mailstore.rules import MESSAGES_PER_COMMAND_MAX
 
-# Maintenance steps and other commands that select their own messages do not state a count.
-_UNCOUNTED = frozenset({"do_chore", "expire_messages", "collect_bodies", "undelete_messages"})
+_COUNTED_FIELDS = {
+    action: [attrgetter(f"{action}.{path}") for path in POLICIES[action].counted]
+    for action in POLICIES
+}
 # The request fields that the fingerprint does not cover, and that a retry must also match.
 _CONDITIONS = ("account_id", "recipients", "if_in_state", "if_object", "document_changes")
 
@@ -20,18 +25,18 @@ def count_messages(command: object) -> int:
     """Return the maximum number of messages that a command affects, as a measure of its cost."""
     if not isinstance(command, command_pb2.Command) or not (action := command.WhichOneof("action")):
         return 1
-    if action == "deliver":
-        return len(command.deliver.recipients)
-    if action in ("append", "set_rights"):
-        append = command.append
-        return len(append.items) + len(append.document_changes) + len(command.set_rights.changes)
-    if action in ("write_documents", "cold"):
-        return max(1, len(command.write_documents.document_changes), _count_cold(command.cold))
-    if action in _UNCOUNTED or command.split.prune:
-        return command.step_messages or MESSAGES_PER_COMMAND_MAX
-    selected = getattr(getattr(command, action), "messages", None)
-    if not isinstance(selected, command_pb2.Selection):
-        return 1
+    match POLICIES[action].cost:
+        case CommandPolicy.COST_ITEMS:
+            return max(1, sum(len(read(command)) for read in _COUNTED_FIELDS[action]))
+        case CommandPolicy.COST_SELECTION:
+            return _count_selected(getattr(command, action).messages)
+        case CommandPolicy.COST_STEP if all(read(command) for read in _COUNTED_FIELDS[action]):
+            return command.step_messages or MESSAGES_PER_COMMAND_MAX
+        case _:
+            return 1
+
+
+def _count_selected(selected: command_pb2.Selection) -> int:
     if not selected.HasField("uids"):
         return min(len(selected.messages), MESSAGES_PER_COMMAND_MAX)
     ranges = selected.uids.ranges
@@ -39,21 +44,16 @@ def count_messages(command: object) -> int:
     return min(len(selected.messages) + in_ranges, MESSAGES_PER_COMMAND_MAX)
 
 
-def _count_cold(cold: cold_pb2.ColdCommand) -> int:
-    bodies = len(cold.move_bodies.bodies) + len(cold.recall_bodies.bodies)
-    return bodies + len(cold.seal_packs.packs) + len(cold.forget_packs.packs)
-
-
 def count_document_bytes(command: object) -> int:
     """Return the size of the documents and rights that travel in a command, not as bodies."""
     if not isinstance(command, command_pb2.Command):
         return 0
-    action = command.WhichOneof("action")
-    if action == "set_rights" or command.grantee_ids:
+    if command.grantee_ids:
         return command.ByteSize()
-    if action not in ("append", "write_documents"):
+    action = command.WhichOneof("action")
+    if action is None or not (field := POLICIES[action].inline_data):
         return 0
-    return sum(change.ByteSize() for change in getattr(command, action).document_changes)
+    return sum(each.ByteSize() for each in getattr(getattr(command, action), field))
 
 
 def count_entry_messages(payload: bytes) -> int:

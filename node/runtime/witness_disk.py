@@ -13,7 +13,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number, is_witness
 from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.host import RaftHost
-from mailraft.node.engine.disk_space import adds_data
+from mailraft.node.engine.admission import adds_data
 from mailraft.node.engine.errors import DiskError
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import errors

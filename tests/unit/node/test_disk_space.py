@@ -14,6 +14,7 @@ from mailraft.cluster.control.plan import plan
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.interfaces import get_node_number, replica_id
 from mailraft.node.engine import disk_space
+from mailraft.node.engine.admission import REPLACEMENT_MAX_BYTES
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import RECOVERY_FACTOR, DiskReserve, DiskSpace, is_nearly_full
 from mailraft.node.engine.errors import NoSpaceError
@@ -283,7 +284,7 @@ def test_a_large_replacement_of_a_document_is_rejected_on_a_full_disk() -> None:
     change = command_pb2.DocumentChange(
         operation=command_pb2.DOCUMENT_OPERATION_PUT,
         if_object=command_pb2.AccountState(modseq=1),
-        content=bytes(disk_space.REPLACEMENT_MAX_BYTES + 1),
+        content=bytes(REPLACEMENT_MAX_BYTES + 1),
     )
     command = command_pb2.Command(write_documents={"document_changes": [change]})
     with pytest.raises(errors.DiskFullError):

@@ -1,0 +1,64 @@
+"""Decides which log commands a full disk rejects.
+
+Whatever an operator or a user needs in order to free space must be accepted. That includes the
+small records that a login or a deletion writes on the way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from mailraft.internal.v1 import command_pb2
+from mailraft.internal.v1.command_policy_pb2 import CommandPolicy
+from mailraft.node.common.command_policies import get_policy
+from mailraft.v1 import common_pb2
+from mailraft.wire.name_search import WEB_ACCOUNT
+
+# A gateway claims a queue entry by replacing it on the condition of its etag. A full disk accepts
+# such a replacement up to this size, so that queued mail can still be sent and removed.
+REPLACEMENT_MAX_BYTES = 16 * 1024
+# Up to the same size, new documents are accepted for sessions, second factors, tokens and locks.
+_ESSENTIAL_DOCUMENTS = ("web/",)
+
+
+def adds_data(command: command_pb2.Command) -> bool:
+    """Return whether a command is one of those that a full disk rejects."""
+    full_disk = get_policy(command).full_disk
+    if full_disk == CommandPolicy.FULL_DISK_INSPECT:
+        return CONTENT_RULES[command.WhichOneof("action") or ""](command)
+    return full_disk == CommandPolicy.FULL_DISK_REJECT
+
+
+def _adds_documents(command: command_pb2.Command) -> bool:
+    return any(map(_adds_document, command.write_documents.document_changes))
+
+
+def _adds_document(change: command_pb2.DocumentChange) -> bool:
+    if change.operation != command_pb2.DOCUMENT_OPERATION_PUT:
+        return False
+    if len(change.content) > REPLACEMENT_MAX_BYTES:
+        return True
+    return not (change.HasField("if_object") or change.name.startswith(_ESSENTIAL_DOCUMENTS))
+
+
+def _adds_account(command: command_pb2.Command) -> bool:
+    # The web process creates the account for its own records when it first needs it.
+    return command.create_account.account_id != WEB_ACCOUNT
+
+
+def _adds_mailbox(command: command_pb2.Command) -> bool:
+    # A mail client creates the Trash when it first deletes a message.
+    return command.create_mailbox.role != common_pb2.MAILBOX_ROLE_TRASH
+
+
+def _adds_copies(command: command_pb2.Command) -> bool:
+    return command.copy_messages.duplicate
+
+
+# Each action with FULL_DISK_INSPECT has a rule, which returns whether the command adds data.
+CONTENT_RULES: Mapping[str, Callable[[command_pb2.Command], bool]] = {
+    "write_documents": _adds_documents,
+    "create_account": _adds_account,
+    "create_mailbox": _adds_mailbox,
+    "copy_messages": _adds_copies,
+}
