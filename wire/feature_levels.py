@@ -241,6 +241,7 @@ GATED: Mapping[str, int] = MappingProxyType(
 UNGATED: Mapping[str, str] = MappingProxyType(
     {
         "mailraft.internal.v1.Hello.feature_level": "older nodes ignore it",
+        "mailraft.internal.v1.Hello.from_address": "older nodes ignore it",
         "mailraft.internal.v1.AppendReply.batching": "older nodes send the commit index promptly",
         "mailraft.internal.v1.AppendReply.apply_backlog": "older nodes choose a target without it",
         "mailraft.internal.v1.Heartbeat.agreed_ms": "older nodes use their own clock",
