@@ -276,6 +276,11 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         ),
         "mailraft.internal.v1.BackupService.RecordBackup": "the time is only displayed",
         "mailraft.internal.v1.ReportResponse.last_backup_time_ms": "it is only displayed",
+        "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",
+        "mailraft.internal.v1.ReportResponse.backup_status": "it only raises alarms",
+        "mailraft.internal.v1.RenewStoreTokenResponse.time_ms": (
+            "without it, a backup is dated by the backup host"
+        ),
         "mailraft.internal.v1.ShardLog.configuration_version": "it is stored only in backups",
         "mailraft.internal.v1.ShardLog.time_ms": "it is stored only in backups",
         "mailraft.internal.v1.ReportResponse.auto_rebalance": (

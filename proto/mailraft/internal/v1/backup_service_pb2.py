@@ -22,6 +22,7 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from mailraft.internal.v1 import backup_status_pb2 as mailraft_dot_internal_dot_v1_dot_backup__status__pb2
 from mailraft.internal.v1 import raft_pb2 as mailraft_dot_internal_dot_v1_dot_raft__pb2
 from mailraft.internal.v1 import record_pb2 as mailraft_dot_internal_dot_v1_dot_record__pb2
 from mailraft.internal.v1 import snapshot_pb2 as mailraft_dot_internal_dot_v1_dot_snapshot__pb2
@@ -29,7 +30,7 @@ from mailraft.v1 import cluster_pb2 as mailraft_dot_v1_dot_cluster__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mailraft/internal/v1/backup_service.proto\x12\x14mailraft.internal.v1\x1a\x1fmailraft/internal/v1/raft.proto\x1a!mailraft/internal/v1/record.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/cluster.proto\x1a\x19mailraft/v1/options.proto\"~\n\x10ReadShardRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x62odies_above\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x18\n\x10skip_lost_bodies\x18\x04 \x01(\x08\x12\x16\n\x0e\x66ollows_splits\x18\x05 \x01(\x08\"\xb9\x01\n\x11ReadShardResponse\x12\x35\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32$.mailraft.internal.v1.ReadShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x93\x01\n\x0eReadShardBegin\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x1d\n\x15\x63onfiguration_version\x18\x05 \x01(\x04\x12\x16\n\tlast_slot\x18\x06 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"a\n\x0eReadLogRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x16\n\x0e\x66ollows_splits\x18\x04 \x01(\x08\"\xce\x01\n\x0fReadLogResponse\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x10\n\x08\x63omplete\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0b\n\x03gap\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\x12\x16\n\tlast_slot\x18\x07 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"8\n\x13ReadContentsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\"N\n\x14ReadContentsResponse\x12\x36\n\x08messages\x18\x01 \x03(\x0b\x32$.mailraft.internal.v1.MessageContent\"]\n\x0eMessageContent\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x10\n\x08\x65xpunged\x18\x03 \x01(\x08\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\"T\n\x16RenewStoreTokenRequest\x12\x10\n\x08store_id\x18\x01 \x01(\t\x12\x15\n\rcurrent_token\x18\x02 \x01(\t\x12\x11\n\tnew_token\x18\x03 \x01(\t\"C\n\x17RenewStoreTokenResponse\x12\x13\n\x0bknows_store\x18\x01 \x01(\x08\x12\x13\n\x0bknows_token\x18\x02 \x01(\x08\"\x15\n\x13RecordBackupRequest\"\x16\n\x14RecordBackupResponse\"\x86\x02\n\x15\x43reateRestoredRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x03 \x01(\x04\x12\x16\n\x0equota_messages\x18\x04 \x01(\x04\x12\x33\n\nattributes\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.Attribute\x12\x1a\n\x12undelete_window_ms\x18\x06 \x01(\x04\x12\x15\n\rrestore_epoch\x18\x07 \x01(\r\x12\x19\n\x11last_uid_validity\x18\x08 \x01(\r\x12\x12\n\nrequest_id\x18\t \x01(\x0c\"\x18\n\x16\x43reateRestoredResponse\"<\n\nLogSegment\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.ShardLog\"\xb8\x01\n\x08ShardLog\x12\r\n\x05group\x18\x01 \x01(\r\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x1d\n\x15\x63onfiguration_version\x18\x04 \x01(\x04\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\x12(\n\x06origin\x18\x06 \x01(\x0b\x32\x18.mailraft.v1.ShardOrigin2\xc6\x05\n\rBackupService\x12m\n\tReadShard\x12&.mailraft.internal.v1.ReadShardRequest\x1a\'.mailraft.internal.v1.ReadShardResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12g\n\x07ReadLog\x12$.mailraft.internal.v1.ReadLogRequest\x1a%.mailraft.internal.v1.ReadLogResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12s\n\x0cReadContents\x12).mailraft.internal.v1.ReadContentsRequest\x1a*.mailraft.internal.v1.ReadContentsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12{\n\x0fRenewStoreToken\x12,.mailraft.internal.v1.RenewStoreTokenRequest\x1a-.mailraft.internal.v1.RenewStoreTokenResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12r\n\x0cRecordBackup\x12).mailraft.internal.v1.RecordBackupRequest\x1a*.mailraft.internal.v1.RecordBackupResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12w\n\x0e\x43reateRestored\x12+.mailraft.internal.v1.CreateRestoredRequest\x1a,.mailraft.internal.v1.CreateRestoredResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)mailraft/internal/v1/backup_service.proto\x12\x14mailraft.internal.v1\x1a(mailraft/internal/v1/backup_status.proto\x1a\x1fmailraft/internal/v1/raft.proto\x1a!mailraft/internal/v1/record.proto\x1a#mailraft/internal/v1/snapshot.proto\x1a\x19mailraft/v1/cluster.proto\x1a\x19mailraft/v1/options.proto\"~\n\x10ReadShardRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x14\n\x0c\x62odies_above\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x18\n\x10skip_lost_bodies\x18\x04 \x01(\x08\x12\x16\n\x0e\x66ollows_splits\x18\x05 \x01(\x08\"\xb9\x01\n\x11ReadShardResponse\x12\x35\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32$.mailraft.internal.v1.ReadShardBeginH\x00\x12\x32\n\x04pack\x18\x02 \x01(\x0b\x32\".mailraft.internal.v1.SnapshotPackH\x00\x12\x30\n\x03\x65nd\x18\x03 \x01(\x0b\x32!.mailraft.internal.v1.SnapshotEndH\x00\x42\x07\n\x05\x66rame\"\x93\x01\n\x0eReadShardBegin\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x1d\n\x15\x63onfiguration_version\x18\x05 \x01(\x04\x12\x16\n\tlast_slot\x18\x06 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"a\n\x0eReadLogRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x13\n\x0b\x61\x66ter_index\x18\x02 \x01(\x04\x12\x13\n\x0b\x62ytes_per_s\x18\x03 \x01(\x04\x12\x16\n\x0e\x66ollows_splits\x18\x04 \x01(\x08\"\xce\x01\n\x0fReadLogResponse\x12/\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x10\n\x08\x63omplete\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\x12\x15\n\rapplied_index\x18\x04 \x01(\x04\x12\x0b\n\x03gap\x18\x05 \x01(\x08\x12\x1d\n\x15\x63onfiguration_version\x18\x06 \x01(\x04\x12\x16\n\tlast_slot\x18\x07 \x01(\rH\x00\x88\x01\x01\x42\x0c\n\n_last_slot\"8\n\x13ReadContentsRequest\x12\r\n\x05group\x18\x01 \x01(\r\x12\x12\n\naccount_id\x18\x02 \x01(\t\"N\n\x14ReadContentsResponse\x12\x36\n\x08messages\x18\x01 \x03(\x0b\x32$.mailraft.internal.v1.MessageContent\"]\n\x0eMessageContent\x12\x0f\n\x07message\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x10\n\x08\x65xpunged\x18\x03 \x01(\x08\x12\x18\n\x10internal_time_ms\x18\x04 \x01(\x03\"T\n\x16RenewStoreTokenRequest\x12\x10\n\x08store_id\x18\x01 \x01(\t\x12\x15\n\rcurrent_token\x18\x02 \x01(\t\x12\x11\n\tnew_token\x18\x03 \x01(\t\"T\n\x17RenewStoreTokenResponse\x12\x13\n\x0bknows_store\x18\x01 \x01(\x08\x12\x13\n\x0bknows_token\x18\x02 \x01(\x08\x12\x0f\n\x07time_ms\x18\x03 \x01(\x03\"\x15\n\x13RecordBackupRequest\"\x16\n\x14RecordBackupResponse\"I\n\x13RecordStatusRequest\x12\x32\n\x06status\x18\x01 \x01(\x0b\x32\".mailraft.internal.v1.BackupStatus\"\x16\n\x14RecordStatusResponse\"\x86\x02\n\x15\x43reateRestoredRequest\x12\x15\n\rvalidate_only\x18\x01 \x01(\x08\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x13\n\x0bquota_bytes\x18\x03 \x01(\x04\x12\x16\n\x0equota_messages\x18\x04 \x01(\x04\x12\x33\n\nattributes\x18\x05 \x03(\x0b\x32\x1f.mailraft.internal.v1.Attribute\x12\x1a\n\x12undelete_window_ms\x18\x06 \x01(\x04\x12\x15\n\rrestore_epoch\x18\x07 \x01(\r\x12\x19\n\x11last_uid_validity\x18\x08 \x01(\r\x12\x12\n\nrequest_id\x18\t \x01(\x0c\"\x18\n\x16\x43reateRestoredResponse\"<\n\nLogSegment\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.mailraft.internal.v1.ShardLog\"\xb8\x01\n\x08ShardLog\x12\r\n\x05group\x18\x01 \x01(\r\x12/\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x1e.mailraft.internal.v1.LogEntry\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x1d\n\x15\x63onfiguration_version\x18\x04 \x01(\x04\x12\x0f\n\x07time_ms\x18\x05 \x01(\x03\x12(\n\x06origin\x18\x06 \x01(\x0b\x32\x18.mailraft.v1.ShardOrigin2\xba\x06\n\rBackupService\x12m\n\tReadShard\x12&.mailraft.internal.v1.ReadShardRequest\x1a\'.mailraft.internal.v1.ReadShardResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12g\n\x07ReadLog\x12$.mailraft.internal.v1.ReadLogRequest\x1a%.mailraft.internal.v1.ReadLogResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x0b\x12\x02\x05\x07\x18\x01\x30\x01\x12s\n\x0cReadContents\x12).mailraft.internal.v1.ReadContentsRequest\x1a*.mailraft.internal.v1.ReadContentsResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x30\x01\x12{\n\x0fRenewStoreToken\x12,.mailraft.internal.v1.RenewStoreTokenRequest\x1a-.mailraft.internal.v1.RenewStoreTokenResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12r\n\x0cRecordBackup\x12).mailraft.internal.v1.RecordBackupRequest\x1a*.mailraft.internal.v1.RecordBackupResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12r\n\x0cRecordStatus\x12).mailraft.internal.v1.RecordStatusRequest\x1a*.mailraft.internal.v1.RecordStatusResponse\"\x0b\xaa\xaa\xd2\x1b\x06\x08\x0b\x12\x02\x05\x07\x12w\n\x0e\x43reateRestored\x12+.mailraft.internal.v1.CreateRestoredRequest\x1a,.mailraft.internal.v1.CreateRestoredResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x0b\x12\x01\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,40 +47,46 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPSERVICE'].methods_by_name['RenewStoreToken']._serialized_options = b'\252\252\322\033\006\010\013\022\002\005\007'
   _globals['_BACKUPSERVICE'].methods_by_name['RecordBackup']._loaded_options = None
   _globals['_BACKUPSERVICE'].methods_by_name['RecordBackup']._serialized_options = b'\252\252\322\033\006\010\013\022\002\005\007'
+  _globals['_BACKUPSERVICE'].methods_by_name['RecordStatus']._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['RecordStatus']._serialized_options = b'\252\252\322\033\006\010\013\022\002\005\007'
   _globals['_BACKUPSERVICE'].methods_by_name['CreateRestored']._loaded_options = None
   _globals['_BACKUPSERVICE'].methods_by_name['CreateRestored']._serialized_options = b'\252\252\322\033\005\010\013\022\001\005'
-  _globals['_READSHARDREQUEST']._serialized_start=226
-  _globals['_READSHARDREQUEST']._serialized_end=352
-  _globals['_READSHARDRESPONSE']._serialized_start=355
-  _globals['_READSHARDRESPONSE']._serialized_end=540
-  _globals['_READSHARDBEGIN']._serialized_start=543
-  _globals['_READSHARDBEGIN']._serialized_end=690
-  _globals['_READLOGREQUEST']._serialized_start=692
-  _globals['_READLOGREQUEST']._serialized_end=789
-  _globals['_READLOGRESPONSE']._serialized_start=792
-  _globals['_READLOGRESPONSE']._serialized_end=998
-  _globals['_READCONTENTSREQUEST']._serialized_start=1000
-  _globals['_READCONTENTSREQUEST']._serialized_end=1056
-  _globals['_READCONTENTSRESPONSE']._serialized_start=1058
-  _globals['_READCONTENTSRESPONSE']._serialized_end=1136
-  _globals['_MESSAGECONTENT']._serialized_start=1138
-  _globals['_MESSAGECONTENT']._serialized_end=1231
-  _globals['_RENEWSTORETOKENREQUEST']._serialized_start=1233
-  _globals['_RENEWSTORETOKENREQUEST']._serialized_end=1317
-  _globals['_RENEWSTORETOKENRESPONSE']._serialized_start=1319
-  _globals['_RENEWSTORETOKENRESPONSE']._serialized_end=1386
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=1388
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=1409
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1411
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1433
-  _globals['_CREATERESTOREDREQUEST']._serialized_start=1436
-  _globals['_CREATERESTOREDREQUEST']._serialized_end=1698
-  _globals['_CREATERESTOREDRESPONSE']._serialized_start=1700
-  _globals['_CREATERESTOREDRESPONSE']._serialized_end=1724
-  _globals['_LOGSEGMENT']._serialized_start=1726
-  _globals['_LOGSEGMENT']._serialized_end=1786
-  _globals['_SHARDLOG']._serialized_start=1789
-  _globals['_SHARDLOG']._serialized_end=1973
-  _globals['_BACKUPSERVICE']._serialized_start=1976
-  _globals['_BACKUPSERVICE']._serialized_end=2686
+  _globals['_READSHARDREQUEST']._serialized_start=268
+  _globals['_READSHARDREQUEST']._serialized_end=394
+  _globals['_READSHARDRESPONSE']._serialized_start=397
+  _globals['_READSHARDRESPONSE']._serialized_end=582
+  _globals['_READSHARDBEGIN']._serialized_start=585
+  _globals['_READSHARDBEGIN']._serialized_end=732
+  _globals['_READLOGREQUEST']._serialized_start=734
+  _globals['_READLOGREQUEST']._serialized_end=831
+  _globals['_READLOGRESPONSE']._serialized_start=834
+  _globals['_READLOGRESPONSE']._serialized_end=1040
+  _globals['_READCONTENTSREQUEST']._serialized_start=1042
+  _globals['_READCONTENTSREQUEST']._serialized_end=1098
+  _globals['_READCONTENTSRESPONSE']._serialized_start=1100
+  _globals['_READCONTENTSRESPONSE']._serialized_end=1178
+  _globals['_MESSAGECONTENT']._serialized_start=1180
+  _globals['_MESSAGECONTENT']._serialized_end=1273
+  _globals['_RENEWSTORETOKENREQUEST']._serialized_start=1275
+  _globals['_RENEWSTORETOKENREQUEST']._serialized_end=1359
+  _globals['_RENEWSTORETOKENRESPONSE']._serialized_start=1361
+  _globals['_RENEWSTORETOKENRESPONSE']._serialized_end=1445
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=1447
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=1468
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1470
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1492
+  _globals['_RECORDSTATUSREQUEST']._serialized_start=1494
+  _globals['_RECORDSTATUSREQUEST']._serialized_end=1567
+  _globals['_RECORDSTATUSRESPONSE']._serialized_start=1569
+  _globals['_RECORDSTATUSRESPONSE']._serialized_end=1591
+  _globals['_CREATERESTOREDREQUEST']._serialized_start=1594
+  _globals['_CREATERESTOREDREQUEST']._serialized_end=1856
+  _globals['_CREATERESTOREDRESPONSE']._serialized_start=1858
+  _globals['_CREATERESTOREDRESPONSE']._serialized_end=1882
+  _globals['_LOGSEGMENT']._serialized_start=1884
+  _globals['_LOGSEGMENT']._serialized_end=1944
+  _globals['_SHARDLOG']._serialized_start=1947
+  _globals['_SHARDLOG']._serialized_end=2131
+  _globals['_BACKUPSERVICE']._serialized_start=2134
+  _globals['_BACKUPSERVICE']._serialized_end=2960
 # @@protoc_insertion_point(module_scope)

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.internal.v1 import backup_status_pb2 as _backup_status_pb2
 from mailraft.internal.v1 import raft_pb2 as _raft_pb2
 from mailraft.internal.v1 import record_pb2 as _record_pb2
 from mailraft.internal.v1 import snapshot_pb2 as _snapshot_pb2
@@ -188,7 +189,9 @@ class ReadLogResponse(_message.Message):
     """
     applied_index: _builtins.int
     gap: _builtins.bool
-    """Set with `complete` if the log no longer reaches back to `after_index`. No entries were sent."""
+    """Set with `complete` if the log no longer reaches back to `after_index`. No entries were sent.
+    Before release 0.7.0, `applied_index` is then 0.
+    """
     configuration_version: _builtins.int
     """Set with `complete`; see ReadShardBegin. If it identifies a different history than the one to
     which `after_index` belongs, the entries that were sent do not continue that history.
@@ -324,18 +327,22 @@ class RenewStoreTokenResponse(_message.Message):
 
     KNOWS_STORE_FIELD_NUMBER: _builtins.int
     KNOWS_TOKEN_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
     knows_store: _builtins.bool
     """Whether the node had any token of this store, and whether it had `current_token`."""
     knows_token: _builtins.bool
+    time_ms: _builtins.int
+    """The node's wall-clock time, by which backups are dated. 0 before release 0.7.0."""
     def __init__(
         self,
         *,
         knows_store: _builtins.bool = ...,
         knows_token: _builtins.bool = ...,
+        time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["knows_store", b"knows_store", "knows_token", b"knows_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["knows_store", b"knows_store", "knows_token", b"knows_token", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -370,6 +377,41 @@ class RecordBackupResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecordBackupResponse: _TypeAlias = RecordBackupResponse  # noqa: Y015
+
+@_typing.final
+class RecordStatusRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def status(self) -> _backup_status_pb2.BackupStatus: ...
+    def __init__(
+        self,
+        *,
+        status: _backup_status_pb2.BackupStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordStatusRequest: _TypeAlias = RecordStatusRequest  # noqa: Y015
+
+@_typing.final
+class RecordStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordStatusResponse: _TypeAlias = RecordStatusResponse  # noqa: Y015
 
 @_typing.final
 class CreateRestoredRequest(_message.Message):

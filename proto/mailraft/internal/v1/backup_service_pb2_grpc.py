@@ -61,6 +61,11 @@ class BackupServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupResponse.FromString,
                 _registered_method=True)
+        self.RecordStatus = channel.unary_unary(
+                '/mailraft.internal.v1.BackupService/RecordStatus',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordStatusRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordStatusResponse.FromString,
+                _registered_method=True)
         self.CreateRestored = channel.unary_unary(
                 '/mailraft.internal.v1.BackupService/CreateRestored',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.CreateRestoredRequest.SerializeToString,
@@ -119,6 +124,14 @@ class BackupServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordStatus(self, request, context):
+        """Replaces the node's copy of the status of the backup service. Nodes before 0.7.0 return
+        UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateRestored(self, request, context):
         """Creates an account that is being restored from another cluster. Its state is ordered after its
         last state in that cluster. Must be sent to the shard's leader.
@@ -154,6 +167,11 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.RecordBackup,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupResponse.SerializeToString,
+            ),
+            'RecordStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordStatus,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordStatusRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordStatusResponse.SerializeToString,
             ),
             'CreateRestored': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateRestored,
@@ -298,6 +316,33 @@ class BackupService:
             '/mailraft.internal.v1.BackupService/RecordBackup',
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordBackupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.BackupService/RecordStatus',
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordStatusRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RecordStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,

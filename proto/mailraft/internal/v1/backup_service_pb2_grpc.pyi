@@ -61,6 +61,10 @@ class BackupServiceStub:
     """Tells the node that a backup has just been completed, so that the cluster status can show its
     time. Nodes before 0.6.0 return UNIMPLEMENTED.
     """
+    RecordStatus: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RecordStatusRequest, _backup_service_pb2.RecordStatusResponse]
+    """Replaces the node's copy of the status of the backup service. Nodes before 0.7.0 return
+    UNIMPLEMENTED.
+    """
     CreateRestored: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]
     """Creates an account that is being restored from another cluster. Its state is ordered after its
     last state in that cluster. Must be sent to the shard's leader.
@@ -98,6 +102,10 @@ class BackupServiceAsyncStub(BackupServiceStub):
     RecordBackup: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RecordBackupRequest, _backup_service_pb2.RecordBackupResponse]  # type: ignore[assignment]
     """Tells the node that a backup has just been completed, so that the cluster status can show its
     time. Nodes before 0.6.0 return UNIMPLEMENTED.
+    """
+    RecordStatus: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RecordStatusRequest, _backup_service_pb2.RecordStatusResponse]  # type: ignore[assignment]
+    """Replaces the node's copy of the status of the backup service. Nodes before 0.7.0 return
+    UNIMPLEMENTED.
     """
     CreateRestored: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.CreateRestoredRequest, _backup_service_pb2.CreateRestoredResponse]  # type: ignore[assignment]
     """Creates an account that is being restored from another cluster. Its state is ordered after its
@@ -163,6 +171,16 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_backup_service_pb2.RecordBackupResponse, _abc.Awaitable[_backup_service_pb2.RecordBackupResponse]]:
         """Tells the node that a backup has just been completed, so that the cluster status can show its
         time. Nodes before 0.6.0 return UNIMPLEMENTED.
+        """
+
+    @_abc_1.abstractmethod
+    def RecordStatus(
+        self,
+        request: _backup_service_pb2.RecordStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_service_pb2.RecordStatusResponse, _abc.Awaitable[_backup_service_pb2.RecordStatusResponse]]:
+        """Replaces the node's copy of the status of the backup service. Nodes before 0.7.0 return
+        UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

@@ -9,6 +9,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.internal.v1 import backup_status_pb2 as _backup_status_pb2
 from mailraft.internal.v1 import raft_pb2 as _raft_pb2
 from mailraft.internal.v1 import split_pb2 as _split_pb2
 import builtins as _builtins
@@ -67,6 +68,7 @@ class ReportResponse(_message.Message):
     COLD_STALL_CAUSE_FIELD_NUMBER: _builtins.int
     COLD_SHARED_SHARDS_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_TIME_MS_FIELD_NUMBER: _builtins.int
+    BACKUP_STATUS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -118,6 +120,10 @@ class ReportResponse(_message.Message):
     def cold_shared_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The shards that the node leads and whose packs another cluster with the same ID has claimed."""
 
+    @_builtins.property
+    def backup_status(self) -> _backup_status_pb2.BackupStatus:
+        """Absent if no backup service has ever reported to the node."""
+
     def __init__(
         self,
         *,
@@ -143,10 +149,11 @@ class ReportResponse(_message.Message):
         cold_stall_cause: _builtins.str = ...,
         cold_shared_shards: _abc.Iterable[_builtins.int] | None = ...,
         last_backup_time_ms: _builtins.int = ...,
+        backup_status: _backup_status_pb2.BackupStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_status", b"backup_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
