@@ -98,6 +98,8 @@ SHARING = 5
 EXPIRY = 5
 # Disabling or enabling an account ends its sessions in the web process.
 WEB_SESSIONS = 5
+# The weight of a node can be changed.
+NODE_WEIGHTS = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -203,6 +205,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.PasswordRecord.modseq": SESSIONS,
         "mailraft.internal.v1.Command.record_login": SESSIONS,
         "mailraft.internal.v1.LastLoginRecord": SESSIONS,
+        "mailraft.internal.v1.MetaCommand.set_node_weight": NODE_WEIGHTS,
         "mailraft.v1.Node.witness": WITNESSES,
         "mailraft.v1.Replica.witness": WITNESSES,
         "mailraft.v1.JobSpec.promote": WITNESSES,
@@ -329,6 +332,14 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.RecoveryService.ReadWitnessLog": "only witnesses are called",
         "mailraft.internal.v1.ForceRequest.witness": "a cluster with a witness has no older nodes",
         "mailraft.internal.v1.SurveyedReplica.base_index": "only witnesses report it",
+        "mailraft.internal.v1.ReportResponse.disk_reserve_bytes": "the default reserve is assumed",
+        "mailraft.internal.v1.ReportResponse.disk_live_bytes": "all files count as live",
+        "mailraft.internal.v1.ReportResponse.disk_device": "a host is assumed to have one disk",
+        "mailraft.internal.v1.ReportResponse.disk_reclaiming": "an older controller ignores it",
+        "mailraft.internal.v1.ReplicaReport.cold_bytes": "it only improves an estimate",
+        "mailraft.internal.v1.ReplicaReport.copy": "the controller also watches the free space",
+        "mailraft.internal.v1.SnapshotOffer.size_bytes": "the receiver also checks each pack",
+        "mailraft.internal.v1.InstallSnapshotResponse.lacks_space": "older nodes retry sooner",
         "mailraft.internal.v1.ReplicaReport.sizes": "an older controller ignores it",
         "mailraft.internal.v1.ReplicaReport.writes": "an older controller ignores it",
         "mailraft.internal.v1.ReplicaReport.writes_per_s": "an older controller ignores it",

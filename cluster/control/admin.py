@@ -80,6 +80,13 @@ class AdminHandlers:
         reply = await self._propose(request, meta_pb2.MetaCommand(set_node_state=set_state), call)
         return admin_pb2.UndrainNodeResponse(node=reply.node, epoch=reply.epoch)
 
+    async def SetNodeWeight(
+        self, request: admin_pb2.SetNodeWeightRequest, call: HandlerCall
+    ) -> admin_pb2.SetNodeWeightResponse:
+        change = meta_pb2.SetNodeWeight(node_id=request.node_id, weight_milli=request.weight_milli)
+        reply = await self._propose(request, meta_pb2.MetaCommand(set_node_weight=change), call)
+        return admin_pb2.SetNodeWeightResponse(node=reply.node, epoch=reply.epoch)
+
     async def DecommissionNode(
         self, request: admin_pb2.DecommissionNodeRequest, call: HandlerCall
     ) -> admin_pb2.DecommissionNodeResponse:

@@ -211,6 +211,7 @@ _ACTIONS: dict[str, CommandHandler] = {
     "bootstrap": _bootstrap,
     "admit_node": nodes.admit,
     "set_node_state": nodes.set_state,
+    "set_node_weight": nodes.set_weight,
     "describe_node": nodes.describe,
     "record_shard": _record_shard,
     "record_forced": _record_forced,

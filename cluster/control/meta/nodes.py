@@ -1,5 +1,5 @@
 """The meta group's commands that add a node, update its version and address, and change its
-state.
+state or weight.
 """
 
 from __future__ import annotations
@@ -116,6 +116,23 @@ def set_state(
 ) -> meta_pb2.MetaReply:
     request = command.set_node_state
     return meta_pb2.MetaReply(node=change_state(transaction, request.node_id, request.state))
+
+
+def set_weight(
+    transaction: Transaction, command: meta_pb2.MetaCommand, _: int
+) -> meta_pb2.MetaReply:
+    """Change a node's weight. It cannot be 0, because a decommission is what empties a node."""
+    request = command.set_node_weight
+    if not 1 <= request.weight_milli <= WEIGHT_MAX_MILLI:
+        raise bad_field_error(f"weight_milli: must be from 1 to {WEIGHT_MAX_MILLI}")
+    existing = read(transaction, request.node_id)
+    if existing.weight_milli == request.weight_milli:
+        return meta_pb2.MetaReply(node=existing)
+    record = transaction.edit(keys.cluster_node(request.node_id), meta_pb2.MetaNodeRecord)
+    assert record is not None
+    record.node.weight_milli = request.weight_milli
+    edit_head(transaction).epoch += 1
+    return meta_pb2.MetaReply(node=record.node)
 
 
 def change_state(

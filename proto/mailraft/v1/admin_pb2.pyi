@@ -386,6 +386,61 @@ class UndrainNodeResponse(_message.Message):
 Global___UndrainNodeResponse: _TypeAlias = UndrainNodeResponse  # noqa: Y015
 
 @_typing.final
+class SetNodeWeightRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    WEIGHT_MILLI_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    IF_EPOCH_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    weight_milli: _builtins.int
+    """The weight in thousandths, from 1 to 100,000. The default weight of a node is 1,000."""
+    request_id: _builtins.bytes
+    validate_only: _builtins.bool
+    if_epoch: _builtins.int
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        weight_milli: _builtins.int = ...,
+        request_id: _builtins.bytes = ...,
+        validate_only: _builtins.bool = ...,
+        if_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_epoch", b"if_epoch", "node_id", b"node_id", "request_id", b"request_id", "validate_only", b"validate_only", "weight_milli", b"weight_milli"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetNodeWeightRequest: _TypeAlias = SetNodeWeightRequest  # noqa: Y015
+
+@_typing.final
+class SetNodeWeightResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    @_builtins.property
+    def node(self) -> _cluster_pb2.Node: ...
+    def __init__(
+        self,
+        *,
+        node: _cluster_pb2.Node | None = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetNodeWeightResponse: _TypeAlias = SetNodeWeightResponse  # noqa: Y015
+
+@_typing.final
 class DecommissionNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

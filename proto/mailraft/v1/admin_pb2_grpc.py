@@ -59,6 +59,11 @@ class AdminServiceStub:
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.UndrainNodeRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_admin__pb2.UndrainNodeResponse.FromString,
                 _registered_method=True)
+        self.SetNodeWeight = channel.unary_unary(
+                '/mailraft.v1.AdminService/SetNodeWeight',
+                request_serializer=mailraft_dot_v1_dot_admin__pb2.SetNodeWeightRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_admin__pb2.SetNodeWeightResponse.FromString,
+                _registered_method=True)
         self.DecommissionNode = channel.unary_unary(
                 '/mailraft.v1.AdminService/DecommissionNode',
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.DecommissionNodeRequest.SerializeToString,
@@ -136,6 +141,14 @@ class AdminServiceServicer:
 
     def UndrainNode(self, request, context):
         """Ends the drain of a node, so that it can lead shards again. Errors: NODE_NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetNodeWeight(self, request, context):
+        """Changes a node's share of the replicas, which takes effect with the next rebalance. Errors:
+        NODE_NOT_FOUND, BAD_FIELD, FEATURE_NOT_ENABLED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -232,6 +245,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.UndrainNode,
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.UndrainNodeRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_admin__pb2.UndrainNodeResponse.SerializeToString,
+            ),
+            'SetNodeWeight': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetNodeWeight,
+                    request_deserializer=mailraft_dot_v1_dot_admin__pb2.SetNodeWeightRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_admin__pb2.SetNodeWeightResponse.SerializeToString,
             ),
             'DecommissionNode': grpc.unary_unary_rpc_method_handler(
                     servicer.DecommissionNode,
@@ -409,6 +427,33 @@ class AdminService:
             '/mailraft.v1.AdminService/UndrainNode',
             mailraft_dot_v1_dot_admin__pb2.UndrainNodeRequest.SerializeToString,
             mailraft_dot_v1_dot_admin__pb2.UndrainNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetNodeWeight(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.AdminService/SetNodeWeight',
+            mailraft_dot_v1_dot_admin__pb2.SetNodeWeightRequest.SerializeToString,
+            mailraft_dot_v1_dot_admin__pb2.SetNodeWeightResponse.FromString,
             options,
             channel_credentials,
             insecure,

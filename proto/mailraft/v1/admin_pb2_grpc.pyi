@@ -52,6 +52,10 @@ class AdminServiceStub:
     """
     UndrainNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.UndrainNodeRequest, _admin_pb2.UndrainNodeResponse]
     """Ends the drain of a node, so that it can lead shards again. Errors: NODE_NOT_FOUND."""
+    SetNodeWeight: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetNodeWeightRequest, _admin_pb2.SetNodeWeightResponse]
+    """Changes a node's share of the replicas, which takes effect with the next rebalance. Errors:
+    NODE_NOT_FOUND, BAD_FIELD, FEATURE_NOT_ENABLED.
+    """
     DecommissionNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DecommissionNodeRequest, _admin_pb2.DecommissionNodeResponse]
     """Moves all replicas off a node, and then removes the node from the cluster. Errors:
     NODE_NOT_FOUND, NOT_ENOUGH_NODES, JOB_CONFLICT.
@@ -100,6 +104,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     UndrainNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.UndrainNodeRequest, _admin_pb2.UndrainNodeResponse]  # type: ignore[assignment]
     """Ends the drain of a node, so that it can lead shards again. Errors: NODE_NOT_FOUND."""
+    SetNodeWeight: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetNodeWeightRequest, _admin_pb2.SetNodeWeightResponse]  # type: ignore[assignment]
+    """Changes a node's share of the replicas, which takes effect with the next rebalance. Errors:
+    NODE_NOT_FOUND, BAD_FIELD, FEATURE_NOT_ENABLED.
+    """
     DecommissionNode: _aio.UnaryUnaryMultiCallable[_admin_pb2.DecommissionNodeRequest, _admin_pb2.DecommissionNodeResponse]  # type: ignore[assignment]
     """Moves all replicas off a node, and then removes the node from the cluster. Errors:
     NODE_NOT_FOUND, NOT_ENOUGH_NODES, JOB_CONFLICT.
@@ -175,6 +183,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.UndrainNodeResponse, _abc.Awaitable[_admin_pb2.UndrainNodeResponse]]:
         """Ends the drain of a node, so that it can lead shards again. Errors: NODE_NOT_FOUND."""
+
+    @_abc_1.abstractmethod
+    def SetNodeWeight(
+        self,
+        request: _admin_pb2.SetNodeWeightRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetNodeWeightResponse, _abc.Awaitable[_admin_pb2.SetNodeWeightResponse]]:
+        """Changes a node's share of the replicas, which takes effect with the next rebalance. Errors:
+        NODE_NOT_FOUND, BAD_FIELD, FEATURE_NOT_ENABLED.
+        """
 
     @_abc_1.abstractmethod
     def DecommissionNode(

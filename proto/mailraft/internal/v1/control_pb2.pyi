@@ -69,6 +69,10 @@ class ReportResponse(_message.Message):
     COLD_SHARED_SHARDS_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_TIME_MS_FIELD_NUMBER: _builtins.int
     BACKUP_STATUS_FIELD_NUMBER: _builtins.int
+    DISK_RESERVE_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_LIVE_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_DEVICE_FIELD_NUMBER: _builtins.int
+    DISK_RECLAIMING_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -104,6 +108,14 @@ class ReportResponse(_message.Message):
     cold_stall_cause: _builtins.str
     last_backup_time_ms: _builtins.int
     """When the node last received RecordBackup. 0 if it never has."""
+    disk_reserve_bytes: _builtins.int
+    """The free space below which the disk counts as full. Absent before 0.7.0."""
+    disk_live_bytes: _builtins.int
+    """The part of `disk_used_bytes` that is neither garbage nor the write-ahead log."""
+    disk_device: _builtins.int
+    """The device number of the file system, which the nodes of one host may share."""
+    disk_reclaiming: _builtins.bool
+    """True while the disk space of a removed replica has yet to be reclaimed."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaReport]: ...
     @_builtins.property
@@ -150,12 +162,18 @@ class ReportResponse(_message.Message):
         cold_shared_shards: _abc.Iterable[_builtins.int] | None = ...,
         last_backup_time_ms: _builtins.int = ...,
         backup_status: _backup_status_pb2.BackupStatus | None = ...,
+        disk_reserve_bytes: _builtins.int | None = ...,
+        disk_live_bytes: _builtins.int = ...,
+        disk_device: _builtins.int = ...,
+        disk_reclaiming: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_status", b"backup_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "disk_reserve_bytes", b"disk_reserve_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__disk_reserve_bytes: _TypeAlias = _typing.Literal["disk_reserve_bytes"]  # noqa: Y015
+    _WhichOneofArgType__disk_reserve_bytes: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_reserve_bytes) -> _WhichOneofReturnType__disk_reserve_bytes | None: ...
 
 Global___ReportResponse: _TypeAlias = ReportResponse  # noqa: Y015
 
@@ -185,6 +203,8 @@ class ReplicaReport(_message.Message):
     SIZES_FIELD_NUMBER: _builtins.int
     WRITES_PER_S_FIELD_NUMBER: _builtins.int
     WRITES_FIELD_NUMBER: _builtins.int
+    COLD_BYTES_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica_id: _builtins.int
     stopped: _builtins.bool
@@ -214,6 +234,8 @@ class ReplicaReport(_message.Message):
     fork_copied_bytes: _builtins.int
     writes_per_s: _builtins.float
     """The recent writes per second that this replica has proposed, and how they are distributed."""
+    cold_bytes: _builtins.int
+    """The stored size of the shard's bodies in cold storage."""
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The configuration that is in effect on this replica, whether or not it is committed."""
@@ -236,6 +258,10 @@ class ReplicaReport(_message.Message):
 
     @_builtins.property
     def writes(self) -> Global___UsageDistribution: ...
+    @_builtins.property
+    def copy(self) -> Global___CopyProgress:
+        """Present while the replica receives a snapshot, catches up from the log, or lacks disk space."""
+
     def __init__(
         self,
         *,
@@ -261,14 +287,45 @@ class ReplicaReport(_message.Message):
         sizes: Global___UsageDistribution | None = ...,
         writes_per_s: _builtins.float = ...,
         writes: Global___UsageDistribution | None = ...,
+        cold_bytes: _builtins.int = ...,
+        copy: Global___CopyProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "sizes", b"sizes", "split", b"split", "writes", b"writes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "copy", b"copy", "sizes", b"sizes", "split", b"split", "writes", b"writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "differing", b"differing", "fetching", b"fetching", "fork_copied_bytes", b"fork_copied_bytes", "fork_token", b"fork_token", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "retained_entries", b"retained_entries", "size_bytes", b"size_bytes", "sizes", b"sizes", "split", b"split", "stopped", b"stopped", "term", b"term", "writes", b"writes", "writes_per_s", b"writes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amnesic", b"amnesic", "applied_index", b"applied_index", "cold_bytes", b"cold_bytes", "configuration", b"configuration", "configuration_committed", b"configuration_committed", "copy", b"copy", "differing", b"differing", "fetching", b"fetching", "fork_copied_bytes", b"fork_copied_bytes", "fork_token", b"fork_token", "group", b"group", "last_index", b"last_index", "leader", b"leader", "leading", b"leading", "progress", b"progress", "replica_id", b"replica_id", "retained_entries", b"retained_entries", "size_bytes", b"size_bytes", "sizes", b"sizes", "split", b"split", "stopped", b"stopped", "term", b"term", "writes", b"writes", "writes_per_s", b"writes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReplicaReport: _TypeAlias = ReplicaReport  # noqa: Y015
+
+@_typing.final
+class CopyProgress(_message.Message):
+    """The disk space of a copy of a shard that a node is writing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
+    MISSING_BYTES_FIELD_NUMBER: _builtins.int
+    size_bytes: _builtins.int
+    """The expected size of the whole copy, or 0 if it is unknown."""
+    received_bytes: _builtins.int
+    missing_bytes: _builtins.int
+    """If not 0, the copy waits until the disk has at least this much more free space."""
+    def __init__(
+        self,
+        *,
+        size_bytes: _builtins.int = ...,
+        received_bytes: _builtins.int = ...,
+        missing_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_bytes", b"missing_bytes", "received_bytes", b"received_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyProgress: _TypeAlias = CopyProgress  # noqa: Y015
 
 @_typing.final
 class UsageDistribution(_message.Message):

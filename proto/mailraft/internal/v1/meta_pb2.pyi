@@ -74,6 +74,7 @@ class MetaCommand(_message.Message):
     ENABLE_LEVEL_FIELD_NUMBER: _builtins.int
     RECORD_FORCED_FIELD_NUMBER: _builtins.int
     RECORD_SPLIT_FIELD_NUMBER: _builtins.int
+    SET_NODE_WEIGHT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """The proposer's wall-clock time in milliseconds since the Unix epoch. The command is applied at
     the later of this time and the meta group's clock.
@@ -108,6 +109,8 @@ class MetaCommand(_message.Message):
     def record_forced(self) -> Global___RecordShard: ...
     @_builtins.property
     def record_split(self) -> Global___RecordShard: ...
+    @_builtins.property
+    def set_node_weight(self) -> Global___SetNodeWeight: ...
     def __init__(
         self,
         *,
@@ -126,12 +129,13 @@ class MetaCommand(_message.Message):
         enable_level: Global___EnableLevel | None = ...,
         record_forced: Global___RecordShard | None = ...,
         record_split: Global___RecordShard | None = ...,
+        set_node_weight: Global___SetNodeWeight | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "set_node_state", b"set_node_state"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "request_id", b"request_id", "set_node_state", b"set_node_state", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "request_id", b"request_id", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split", "set_node_weight"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -206,6 +210,30 @@ class SetNodeState(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetNodeState: _TypeAlias = SetNodeState  # noqa: Y015
+
+@_typing.final
+class SetNodeWeight(_message.Message):
+    """Changes a node's share of the replicas."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    WEIGHT_MILLI_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    weight_milli: _builtins.int
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        weight_milli: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "weight_milli", b"weight_milli"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetNodeWeight: _TypeAlias = SetNodeWeight  # noqa: Y015
 
 @_typing.final
 class DescribeNode(_message.Message):

@@ -102,6 +102,7 @@ class InstallSnapshotResponse(_message.Message):
     PACKS_HELD_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    LACKS_SPACE_FIELD_NUMBER: _builtins.int
     packs_held: _builtins.int
     """The number of packs that the receiver has, which is also the number of the next pack that it
     expects. A window limits how far the sender may run ahead of it.
@@ -109,16 +110,19 @@ class InstallSnapshotResponse(_message.Message):
     verdict: Global___SnapshotVerdict.ValueType
     reason: _builtins.str
     """The reason for a rejection."""
+    lacks_space: _builtins.bool
+    """True if the receiver lacks disk space, so that an immediate retry would be rejected too."""
     def __init__(
         self,
         *,
         packs_held: _builtins.int = ...,
         verdict: Global___SnapshotVerdict.ValueType = ...,
         reason: _builtins.str = ...,
+        lacks_space: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["packs_held", b"packs_held", "reason", b"reason", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lacks_space", b"lacks_space", "packs_held", b"packs_held", "reason", b"reason", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -144,6 +148,7 @@ class SnapshotOffer(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     CONFIGURATION_FIELD_NUMBER: _builtins.int
     SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     from_node: _builtins.int
     to_node: _builtins.int
@@ -159,6 +164,8 @@ class SnapshotOffer(_message.Message):
     """The state digest at that entry; see ShardRecord."""
     snapshot_id: _builtins.int
     """Identifies one scan by one sender. A resumed transfer has the same ID."""
+    size_bytes: _builtins.int
+    """The estimated disk space of the snapshot, or 0 if it is unknown."""
     @_builtins.property
     def configuration(self) -> _raft_pb2.Configuration:
         """The configuration that is in effect at `index`."""
@@ -178,10 +185,11 @@ class SnapshotOffer(_message.Message):
         digest: _builtins.bytes = ...,
         configuration: _raft_pb2.Configuration | None = ...,
         snapshot_id: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "digest", b"digest", "from_node", b"from_node", "from_replica", b"from_replica", "group", b"group", "index", b"index", "index_term", b"index_term", "snapshot_id", b"snapshot_id", "term", b"term", "to_node", b"to_node", "to_replica", b"to_replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "digest", b"digest", "from_node", b"from_node", "from_replica", b"from_replica", "group", b"group", "index", b"index", "index_term", b"index_term", "size_bytes", b"size_bytes", "snapshot_id", b"snapshot_id", "term", b"term", "to_node", b"to_node", "to_replica", b"to_replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
