@@ -77,6 +77,7 @@ class OutgoingHeartbeats:
     acknowledged_version: int = 0
     followed_s: float = NEVER_S  # The time at which the peer last acknowledged the current set.
     sent_s: float = NEVER_S
+    acknowledged_s: float = NEVER_S  # When the last acknowledged heartbeat was sent.
     # The most recent heartbeats, newest first.
     recent: deque[_SentHeartbeat] = field(
         default_factory=lambda: deque(maxlen=SENT_HEARTBEATS_KEPT)
@@ -118,9 +119,12 @@ class OutgoingHeartbeats:
         if ack.led_version == self.version:
             self.followed_s = now
         age = self.sequence - ack.sequence
-        if not 0 <= age < len(self.recent) or not ack.promise_ms:
+        if not 0 <= age < len(self.recent):
             return
         sent = self.recent[age]
+        self.acknowledged_s = max(self.acknowledged_s, sent.sent_s)
+        if not ack.promise_ms:
+            return
         # The peer made its promise at some time after the heartbeat was sent.
         until_s = sent.sent_s + ack.promise_ms / 1000 / CLOCK_RATE_RATIO_MAX
         if ack.led_version == sent.version and until_s > self.promises.until_s:

@@ -27,6 +27,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.consensus.frames import FrameBuilder, PendingEnvelopes
 from mailraft.node.consensus.group import RaftGroup
 from mailraft.node.consensus.heartbeat import (
+    NEVER_S,
     IncomingHeartbeats,
     LeaderClaim,
     OutgoingHeartbeats,
@@ -135,6 +136,11 @@ class RaftHost:
         self._pending_envelopes.drop(group)
         self._peers.withdraw_promise(group)
         self._peers.led_changed = True
+
+    def expedite_heartbeats(self) -> None:
+        """Send the next round of heartbeats to all peers, including those that follow no group."""
+        for outgoing in self._peers.outgoing.values():
+            outgoing.sent_s = NEVER_S
 
     def on_stall(self, now: float, missed_s: float) -> None:
         """Extend all timeouts by `missed_s`, the time for which this node was stalled.
@@ -524,7 +530,7 @@ class RaftHost:
         return incoming.build_ack(environment.now)
 
     def _add_heartbeats(self, frames: FrameBuilder) -> None:
-        idle_s = self._settings.get_idle_heartbeat_s(len(self._peers.up))
+        idle_s = self.idle_heartbeat_s
         for peer, outgoing in sorted(self._peers.outgoing.items()):
             if self._peers.led_changed:
                 outgoing.update(self._groups_led_on(peer))
@@ -553,6 +559,29 @@ class RaftHost:
     def full_peers(self) -> Set[NodeNumber]:
         """The peer nodes whose last heartbeat reported a full disk."""
         return self._peers.full
+
+    @property
+    def idle_heartbeat_s(self) -> float:
+        """The longest interval between two heartbeats to a connected peer."""
+        return self._settings.get_idle_heartbeat_s(len(self._peers.up))
+
+    @property
+    def is_disk_hung(self) -> bool:
+        return self._disk_hung
+
+    @property
+    def is_shutting_down(self) -> bool:
+        return self._retiring
+
+    def get_acknowledged_s(self, peer: NodeNumber) -> float:
+        """Return when the last heartbeat was sent that a peer has acknowledged."""
+        outgoing = self._peers.outgoing.get(peer)
+        return outgoing.acknowledged_s if outgoing is not None else NEVER_S
+
+    def lacks_committed_entries(self, group: GroupId) -> bool:
+        """Return whether a follower's log has not reached a leader's commit index since startup."""
+        local_group = self._groups.get(group)
+        return local_group is not None and not local_group.appends.has_caught_up
 
     def status(self, group: GroupId) -> GroupStatus | None:
         local_group = self._groups.get(group)

@@ -35,6 +35,7 @@ class AppendReceiver:
         self._raft, self._applying = raft, applying
         # A term, and the index up to which its leader has proven that the logs match.
         self._proven: tuple[int, int] = (0, 0)
+        self.has_caught_up = False  # Whether an append has ever reached the leader's commit index.
 
     def get_proven_index(self, term: int) -> int:
         """Return the index up to which this log is proven to match that of the leader of `term`."""
@@ -80,6 +81,7 @@ class AppendReceiver:
         )
         if accepted:
             self._proven = (term, max(self.get_proven_index(term), proven))
+            self.has_caught_up |= proven >= message.commit_index
             self.acknowledge(sender, proven)
         else:
             # Committed entries never conflict, so the leader can resume just after the commit

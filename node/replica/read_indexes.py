@@ -55,6 +55,12 @@ class ReadIndexes:
     def has_pending(self) -> bool:
         return bool(self._readers or self._requested or self._awaiting_apply)
 
+    @property
+    def behind_since_s(self) -> float:
+        """The time of the oldest request whose index is not applied yet, or infinity."""
+        times_s = (request.requested_s for _, request in self._awaiting_apply)
+        return min(filter(math.isfinite, times_s), default=math.inf)
+
     def add(self) -> asyncio.Future[None]:
         """Return a future that completes once everything committed before now is applied here."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -57,6 +57,8 @@ from mailraft.wire.server import call_stats
 # A bounded-staleness read waits this long for a quorum before it is rejected as lagging. This is
 # shorter than a router's timeout, so that the router learns the reason.
 PROBE_S = 0.5
+# Each check of the lag suspends the batching of applies, so it must be rare.
+LAG_CHECK_INTERVAL_S = 20.0
 # Reads that tolerate stale data make the replica request a read index in the background, at most
 # this often, to learn the age of its data. The request also stops a follower from applying in
 # batches, so this must be less than RaftSettings.apply_promptly_s.
@@ -391,6 +393,16 @@ class Replica:
         if self._indexes.fresh_as_of_s == -math.inf:
             self._refresh()
         return self._indexes.fresh_as_of_s > -math.inf
+
+    def measure_lag_s(self) -> float:
+        """Return for how long this replica is known to have lacked a committed entry.
+
+        A follower that receives heartbeats but no entries learns this only from a read index, so
+        one is requested now and then.
+        """
+        if self._now() - self._indexes.fresh_as_of_s > LAG_CHECK_INTERVAL_S:
+            self._refresh()
+        return max(0.0, self._now() - self._indexes.behind_since_s)
 
     def leaderless_s(self) -> float:
         """Return for how long this replica has run without leading or hearing from a leader."""
