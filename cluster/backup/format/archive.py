@@ -6,9 +6,9 @@ from __future__ import annotations
 
 import json
 import math
-import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import zstandard
@@ -18,7 +18,8 @@ from mailraft.cluster.backup.concurrency import read_ahead
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import format_head_name, format_log_prefix
-from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.format.segment_name import SegmentLink, generate_segment_name
+from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.common.interfaces import Entry
@@ -31,6 +32,9 @@ SEGMENT_BYTES_MAX = 1 << 30  # The limit for decompression; segments are written
 # While no shard has new entries, the head file in a bucket is rewritten only this often, because a
 # versioned bucket keeps every version of it.
 IDLE_HEAD_S = 600.0
+# A copy of the head file is written this often. It shows how far the archive reached if the head
+# file is lost together with the last segments.
+HEAD_COPY_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,37 +62,49 @@ class LogArchive:
     positions: dict[int, ArchivePosition] = field(default_factory=dict)
     origins: dict[int, cluster_pb2.ShardOrigin] = field(default_factory=dict)  # By child.
     _last_name: str = ""
-    # Each shard's history in the last segment.
-    _histories: dict[int, int] = field(default_factory=dict)
+    _segment_positions: dict[int, ArchivePosition] = field(default_factory=dict)  # In the last one.
+    _has_lost_end: bool = False  # The head file is ahead of the last segment.
     _head_due_s: float = -math.inf
+    _copy_due_s: float = -math.inf
 
     def open(self) -> None:
-        """Load the archive position of each shard.
+        """Load the archive position of each shard from the files that are readable.
 
         The last segment is read too, because a crash may have prevented the head file from being
         updated.
         """
-        self.positions = read_head(self.store, self.cluster_id)
+        self.positions = load_head(self.store, self.cluster_id)
         names = list_segment_names(self.store, self.cluster_id)
-        if names:
-            self._last_name = names[-1]
-            for shard in read_segment(self.store, names[-1]).shards:
-                if shard.HasField("origin"):
-                    self.origins[shard.group] = shard.origin
-                stored = get_position(shard)
-                head_position = self.positions.get(shard.group)
-                # The head file does not record the history. If the shard has several, trust the
-                # segment, because archiving entries twice is harmless.
-                later = (
-                    head_position is not None
-                    and head_position.index > stored.index
-                    and not stored.history
-                )
-                if head_position is not None and (later or head_position.index == stored.index):
-                    version = stored.configuration_version
-                    stored = replace(head_position, configuration_version=version)
-                self.positions[shard.group] = stored
-                self._histories[shard.group] = stored.history
+        self._last_name = names[-1] if names else ""
+        self._segment_positions = {}
+        for name in reversed(names):
+            with suppress(DamagedBackupError, NotStoredError):
+                self._adopt(read_segment(self.store, name))
+                break
+        self._has_lost_end = any(
+            group not in self._segment_positions
+            or position.index > self._segment_positions[group].index
+            for group, position in self.positions.items()
+        )
+
+    def _adopt(self, segment: pb.LogSegment) -> None:
+        for shard in segment.shards:
+            if shard.HasField("origin"):
+                self.origins[shard.group] = shard.origin
+            stored = get_position(shard)
+            self._segment_positions[shard.group] = stored
+            head_position = self.positions.get(shard.group)
+            # The head file does not record the history. If the shard has several, trust the
+            # segment, because archiving entries twice is harmless.
+            later = (
+                head_position is not None
+                and head_position.index > stored.index
+                and not stored.history
+            )
+            if head_position is not None and (later or head_position.index == stored.index):
+                version = stored.configuration_version
+                stored = replace(head_position, configuration_version=version)
+            self.positions[shard.group] = stored
 
     def add(
         self,
@@ -106,8 +122,8 @@ class LogArchive:
         """
         self.positions |= positions
         stored = 0
-        histories = {group: each.history for group, each in self.positions.items()}
-        if any(entries.values()) or force_segment or histories != self._histories:
+        is_continuous = self._is_continuous(entries)
+        if any(entries.values()) or force_segment or not is_continuous:
             segment = pb.LogSegment(
                 shards=[
                     pb.ShardLog(
@@ -123,34 +139,64 @@ class LogArchive:
             )
             compressed = zstandard.compress(segment.SerializeToString(), ZSTD_LEVEL)
             sealed = seal(BackupFileKind.SEGMENT, compressed, has_splits=bool(self.origins))
-            self._last_name = self._generate_segment_name()
-            self.store.put(self._last_name, sealed)
-            self._histories = histories
+            name = self._generate_segment_name(len(sealed), is_continuous=is_continuous)
+            self.store.put(name, sealed)
+            self._last_name = name
+            self._segment_positions = dict(self.positions)
+            self._has_lost_end = False
             stored = len(sealed)
         if stored or force_head or not self.store.is_remote or time.monotonic() >= self._head_due_s:
-            self._write_head()
+            self._write_head(force_copy=force_head)
         return stored
 
-    def _write_head(self) -> None:
-        head = {str(group): [each.index, each.time_ms] for group, each in self.positions.items()}
-        self.store.put(
-            format_head_name(self.cluster_id), seal(BackupFileKind.HEAD, json.dumps(head).encode())
-        )
-        self._head_due_s = time.monotonic() + IDLE_HEAD_S
+    def _is_continuous(self, entries: Mapping[int, list[raft_pb2.LogEntry]]) -> bool:
+        """Return whether the entries lead from the last segment to the current positions."""
+        before = {key: (each.history, each.index) for key, each in self._segment_positions.items()}
+        return before == {
+            group: (each.history, each.index - len(entries.get(group, ())))
+            for group, each in self.positions.items()
+        }
 
-    def _generate_segment_name(self) -> str:
+    def _write_head(self, *, force_copy: bool) -> None:
+        head = {str(group): [each.index, each.time_ms] for group, each in self.positions.items()}
+        sealed = seal(BackupFileKind.HEAD, json.dumps(head).encode())
+        self.store.put(format_head_name(self.cluster_id), sealed)
+        self._head_due_s = time.monotonic() + IDLE_HEAD_S
+        if force_copy or time.monotonic() >= self._copy_due_s:
+            self.store.put(format_head_copy_name(self.cluster_id), sealed)
+            self._copy_due_s = time.monotonic() + HEAD_COPY_S
+
+    def _generate_segment_name(self, size_bytes: int, *, is_continuous: bool) -> str:
         """Return a segment name that sorts after the last one, even if the clock was set back."""
-        prefix = format_log_prefix(self.cluster_id)
         last_ms = parse_segment_time_ms(self._last_name) if self._last_name else 0
         time_ms = max(time.time_ns() // 1_000_000, last_ms + 1)
-        return f"{prefix}{time_ms:015}-{secrets.token_hex(4)}"
+        # A link would make the gap that lost segments have left look like an intended one.
+        is_linked = is_continuous or not self._has_lost_end
+        link = SegmentLink(last_ms, size_bytes, is_continuous) if is_linked else None
+        return generate_segment_name(format_log_prefix(self.cluster_id), time_ms, link)
+
+
+def format_head_copy_name(cluster_id: str) -> str:
+    return f"{format_head_name(cluster_id)}-copy"
 
 
 def read_head(store: BackupStore, cluster_id: str) -> dict[int, ArchivePosition]:
     """Return how far each shard is archived, or {} if nothing is. Raises DamagedBackupError."""
-    name = format_head_name(cluster_id)
-    if not store.has(name):
-        return {}
+    with suppress(NotStoredError):
+        return read_head_file(store, format_head_name(cluster_id))
+    return {}
+
+
+def load_head(store: BackupStore, cluster_id: str) -> dict[int, ArchivePosition]:
+    """Return the positions in the head file, or else in its copy, or {} if both are lost."""
+    for name in (format_head_name(cluster_id), format_head_copy_name(cluster_id)):
+        with suppress(DamagedBackupError, NotStoredError):
+            return read_head_file(store, name)
+    return {}
+
+
+def read_head_file(store: BackupStore, name: str) -> dict[int, ArchivePosition]:
+    """Read the head file or its copy. Raises DamagedBackupError or NotStoredError."""
     stored = json.loads(unseal(BackupFileKind.HEAD, name, store.get(name)))
     return {
         int(group): ArchivePosition(index, time_ms) for group, (index, time_ms) in stored.items()
@@ -176,6 +222,20 @@ def read_segment(store: BackupStore, name: str) -> pb.LogSegment:
 def iter_segments(store: BackupStore, names: Iterable[str]) -> Iterator[tuple[str, pb.LogSegment]]:
     """Yield each name with its segment. Raises DamagedBackupError or NotStoredError."""
     return read_ahead(store, lambda name: (name, read_segment(store, name)), names)
+
+
+def iter_segments_or_damage(
+    store: BackupStore, names: Iterable[str]
+) -> Iterator[tuple[str, pb.LogSegment | str]]:
+    """Yield each name with its segment, or with a description of its damage."""
+
+    def read(name: str) -> tuple[str, pb.LogSegment | str]:
+        try:
+            return name, read_segment(store, name)
+        except (DamagedBackupError, NotStoredError) as error:
+            return name, str(error)
+
+    return read_ahead(store, read, names)
 
 
 def get_position(shard: pb.ShardLog) -> ArchivePosition:

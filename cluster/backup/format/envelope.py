@@ -24,6 +24,7 @@ class BackupFileKind(enum.StrEnum):
     BODIES = "bodies"
     SEGMENT = "segment"
     HEAD = "head"
+    CATALOG = "catalog"
     OWNER = "owner"
 
 

@@ -8,7 +8,16 @@ is numbered by the count of forced recoveries.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from mailraft.node.consensus import forcing
+
+
+class HistoryPosition(NamedTuple):
+    """A position in the log of a shard, which is ordered across forced recoveries."""
+
+    history: int
+    log_index: int
 
 
 def compute_history(index: int, configuration_version: int) -> int:
