@@ -47,6 +47,10 @@ from mailraft.node.cold.monitor import AccessMonitor
 from mailraft.node.cold.reader import ColdReader
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.cold.tasks import ColdTasks
+from mailraft.node.common.background import (
+    BackgroundRunner,
+    BackgroundTask,
+)
 from mailraft.node.common.command_policies import get_policy
 from mailraft.node.common.interfaces import (
     MAP_FILE,
@@ -57,15 +61,15 @@ from mailraft.node.common.interfaces import (
     StateMachine,
 )
 from mailraft.node.common.metrics import NodeMetrics
-from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.consensus.settings import RaftSettings
 from mailraft.node.engine.disk_space import (
     DiskReserve,
     DiskSpace,
-    collect_garbage,
-    transfer_leadership_while_full,
+    declare_disk_check,
+    declare_garbage_collection,
 )
 from mailraft.node.engine.errors import CorruptionError, DiskError, FileDamagedError
 from mailraft.node.engine.files import quarantine
@@ -73,7 +77,7 @@ from mailraft.node.engine.options import StoreOptions
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.native.library import core
 from mailraft.node.peers.agreement import Digests
-from mailraft.node.peers.clocks import PeerClocks, transfer_leadership_while_skewed
+from mailraft.node.peers.clocks import PeerClocks, declare_clock_check
 from mailraft.node.peers.digests import DigestExchange
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
 from mailraft.node.peers.incoming import FrameReceiver
@@ -86,6 +90,7 @@ from mailraft.node.peers.streams import PeerStreams
 from mailraft.node.query_index.cache import QUERY_CACHE_BYTES_DEFAULT, QueryCache
 from mailraft.node.query_index.saver import TABLES_DIRECTORY, TableSaver
 from mailraft.node.query_index.table_files import TableFiles
+from mailraft.node.recovery.map_changes import MapAdopter
 from mailraft.node.recovery.removal import RemovalPolicy
 from mailraft.node.recovery.service import RecoveryService
 from mailraft.node.recovery.witness_log import connect_to_witnesses
@@ -96,12 +101,12 @@ from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
 from mailraft.node.replica.shard import Replica
-from mailraft.node.runtime.dropped_replicas import reclaim_dropped_replicas
+from mailraft.node.runtime.dropped_replicas import DroppedReplicaReclaimer
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.splitter import Splitter
-from mailraft.node.runtime.witness_disk import check_witness_space, compact_discarded_logs
+from mailraft.node.runtime.witness_disk import check_witness_space, declare_log_compaction
 from mailraft.node.search_index.copying import LeaderIndexClient
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services.base import BoundService, HandlerWrapper
@@ -126,9 +131,6 @@ from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
 from mailraft.wire.slots import compute_slot
 
-MAP_WAIT_S = 15.0
-# The interval between checks of whether a replica that was moved elsewhere can be removed.
-REMOVAL_POLL_S = 1.0
 # A node whose flush takes longer than this reports that it is not ready, so that it receives no
 # calls.
 FLUSH_HUNG_S = 2.0
@@ -210,6 +212,7 @@ class NodeServer:
             resources.callback(runtime.close)
             # Create the components that communicate with peers.
             self.timer, self._lag = runtime.timer, runtime.timer.lag
+            self.budget = BackgroundBudget(self._lag.recent_lag_ms)
             self._space = DiskSpace(options.reserve, lambda: host.full_peers)
             self._space.update(self._store.disk_usage())
             self._clocks = PeerClocks(self.wall_ms, self.now_s, lambda: len(maps.peers()))
@@ -228,15 +231,9 @@ class NodeServer:
                 self._frames, options.credentials, self._audit.record, options.connections_max
             )
             self._snapshots = SnapshotSender(
-                maps, runtime, options.credentials, Throttle(self._lag.recent_lag_ms)
+                maps, runtime, options.credentials, Throttle(self.budget)
             )
             self._snapshot_receiver = SnapshotReceiver(maps, runtime)
-            self._derive_again = Reparser(
-                self,
-                self._replicas_to_maintain,
-                Throttle(self._lag.recent_lag_ms),
-                metrics.rederived,
-            )
             self._channels = ChannelCache(options.credentials)
             self._positions = PositionExchange(maps, runtime, self._channels)
             # Open the replicas.
@@ -268,7 +265,7 @@ class NodeServer:
         splitter = Splitter(
             self.cluster,
             self._runtime,
-            Throttle(self._lag.recent_lag_ms),
+            Throttle(self.budget),
             stamp_ms=self.stamp_ms,
             has_disk_space=lambda: not self._space.full,
         )
@@ -278,7 +275,7 @@ class NodeServer:
     @cached_property
     def name_pointers(self) -> NamePointers:
         """The pointers that find the names of accounts and aliases in any spelling."""
-        return NamePointers(self, self.cluster, self._channels, Throttle(self._lag.recent_lag_ms))
+        return NamePointers(self, self.cluster, self._channels, Throttle(self.budget))
 
     def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
         options = self._options
@@ -289,6 +286,7 @@ class NodeServer:
             metrics,
             enabled=options.search_index,
             cold_reader=self.cold_reader,
+            budget=self.budget,
             leaders=LeaderIndexClient(self.cluster, self._channels),
         )
         self._space.on_update = index.on_disk_space
@@ -300,7 +298,9 @@ class NodeServer:
         self.query_cache = cache = QueryCache(
             options.query_cache_bytes, files, self._store.generation
         )
-        self.table_saver = TableSaver(cache, files, self.replicas, lambda: self._space.full)
+        self.table_saver = TableSaver(
+            cache, files, self.replicas, lambda: self._space.full, Throttle(self.budget)
+        )
         options.registry.register(cache)
         return cache
 
@@ -312,6 +312,7 @@ class NodeServer:
             channels=self._channels,
             reserve=self._options.reserve,
             metrics=metrics.cold,
+            throttle=Throttle(self.budget),
             replicas=self.replicas,
             maintained=self._replicas_to_maintain,
             settings=lambda: ColdSettings.from_policy(self.policy()),
@@ -327,7 +328,7 @@ class NodeServer:
             options.data_dir,
             self._store,
             bytes_per_s=options.scrub_bytes_per_s,
-            lag_ms=self._lag.recent_lag_ms,
+            budget=self.budget,
             file_damaged=files.on_damage,
             replica_damaged=self._repairs.on_damaged,
             stopped=lambda: [group for group, each in replicas.items() if each.stopped],
@@ -351,7 +352,8 @@ class NodeServer:
             raise
 
     async def _start(self, extra: Sequence[BoundService], wrap: HandlerWrapper | None) -> str:
-        options, runtime, sleep = self._options, self._runtime, self.timer.sleep
+        options = self._options
+        runtime = self._runtime
         server = self._new_server()
         page_cache = pages.PageCache(options.page_cache_bytes)
         options.registry.register(page_cache)
@@ -386,49 +388,56 @@ class NodeServer:
         self._cleanups.push_async_callback(self._channels.close)
         self._cleanups.push_async_callback(self._copies.close)
         self._cleanups.push_async_callback(self.cold_reader.close)
-        self._start_task(self._snapshots.run(), "snapshots")
-        self._start_task(self._snapshot_receiver.run(sleep), "partial snapshots")
-        self._start_task(self.digest_exchange.run(sleep), "digests")
+        # These tasks start first, so that they keep running while the node hands over leadership.
+        for component in (self._snapshots, self._snapshot_receiver, self.digest_exchange):
+            self.start_task(component.declare_task())
         self._cleanups.push_async_callback(self._streams.stop)
         await server.start()
         self._cleanups.push_async_callback(self._end_calls, server, health_service, peers)
         self._streams.refresh()
-        self._start_task(self._follow_map(), "map")
-        self._start_task(
-            transfer_leadership_while_skewed(self._clocks, runtime.transfer_all_leadership, sleep),
-            "clock",
+        for task in self._declare_tasks(cold):
+            self.start_task(task)
+        return f"{options.listen_address.rpartition(':')[0]}:{port}"
+
+    def _declare_tasks(self, cold: ColdState) -> Iterable[BackgroundTask]:
+        runtime = self._runtime
+        maintained = self._replicas_to_maintain
+        removal = RemovalPolicy(self.cluster, runtime, self.digest_exchange, self._copies)
+        yield MapAdopter(
+            self.cluster,
+            runtime,
+            self._hosting,
+            removal,
+            self._streams,
+            listeners=(self.search_index.refresh, self.splitter.wake),
+        ).declare_task()
+        yield declare_clock_check(self._clocks, runtime.transfer_all_leadership)
+        yield declare_disk_check(
+            self._space, self._store.disk_usage, runtime.transfer_all_leadership
         )
-        self._start_task(
-            transfer_leadership_while_full(
-                self._space, self._store.disk_usage, runtime.transfer_all_leadership, sleep
-            ),
-            "disk",
-        )
-        self._start_task(collect_garbage(self._space, self._store.collect_garbage), "garbage")
-        self._start_task(reclaim_dropped_replicas(self._store, sleep), "dropped replicas")
-        self._start_task(compact_discarded_logs(runtime, sleep), "witness disk")
-        self._start_task(self._scrub.run(self.timer), "scrub")
-        self._start_task(self._repairs.run(sleep), "repairs")
-        self._start_task(self.splitter.run(), "splits")
-        self._start_task(self.search_index.run(), "search index")
-        self._start_task(self.table_saver.run(), "query index")
-        self._start_task(cold.monitor.run(sleep), "cold storage monitor")
-        housekeeper = Housekeeper(
-            self._replicas_to_maintain,
+        yield declare_garbage_collection(self._space, self._store.collect_garbage)
+        yield DroppedReplicaReclaimer(self._store).declare_task()
+        yield declare_log_compaction(runtime)
+        yield self._scrub.declare_task()
+        yield self._repairs.declare_task()
+        yield self.splitter.declare_task()
+        yield self.search_index.declare_task()
+        yield self.table_saver.declare_task()
+        yield cold.monitor.declare_task()
+        yield Housekeeper(
+            maintained,
             now_s=self.now_s,
             stamp_ms=self.stamp_ms,
             settle=self.settle,
             feature_level=lambda: self.cluster.feature_level,
             policy=self.policy,
-        )
-        self._start_task(housekeeper.run(sleep), "housekeeper")
-        self._start_task(self._derive_again.run(sleep), "derive again")
+        ).declare_task()
+        reparser = Reparser(self, maintained, Throttle(self.budget), self._metrics.rederived)
+        yield reparser.declare_task()
         if self.cold_access.is_configured:
-            self._start_task(self.cold.scheduler.run(sleep), "cold storage")
-            claims = self.cold.claims.run(self.cold.context, self._replicas_to_maintain, sleep)
-            self._start_task(claims, "cold storage claims")
-        self._start_task(self.cold.reclaimer.run(sleep), "disk space of bodies")
-        return f"{options.listen_address.rpartition(':')[0]}:{port}"
+            yield self.cold.scheduler.declare_task()
+            yield self.cold.claims.declare_task(self.cold.context, maintained)
+        yield self.cold.reclaimer.declare_task()
 
     async def stop(self, grace_s: float) -> None:
         """Transfer leadership away, finish running calls within `grace_s`, then flush and close."""
@@ -459,9 +468,11 @@ class NodeServer:
             "data": f"still catching up on shard {', '.join(behind)}" if behind else "",
         }
 
-    def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def start_task(self, task: BackgroundTask) -> None:
         """Start a background task that is cancelled when the node stops."""
-        self._cleanups.push_async_callback(_cancel, self._create_task(work, name))
+        runner = BackgroundRunner(self._metrics.background, self.timer.sleep)
+        running = self._create_task(runner.run(task), task.name)
+        self._cleanups.push_async_callback(_cancel, running)
 
     def _create_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Create a task that the node depends on, so that an error in it fails the node."""
@@ -591,9 +602,7 @@ class NodeServer:
             auto_rebalance=self._options.auto_rebalance,
             last_backup=last_backup,
         )
-        audit = AuditService(
-            self._store, self._scrub, self._repairs, self._lag.recent_lag_ms, self.pack_scrub
-        )
+        audit = AuditService(self._store, self._scrub, self._repairs, self.budget, self.pack_scrub)
         packs = PackService(
             self.cold.context,
             runtime.replicas,
@@ -620,7 +629,7 @@ class NodeServer:
             BackupService(
                 self,
                 runtime,
-                self._lag.recent_lag_ms,
+                self.budget,
                 self.cold_access,
                 hold_log=self.cold.reclaimer.hold_log,
                 tokens=StoreTokens(options.data_dir),
@@ -640,22 +649,6 @@ class NodeServer:
         )
         return peers
 
-    async def _follow_map(self) -> None:
-        """Update the local replicas and the peer streams whenever the cluster map changes."""
-        hosting = self._hosting
-        removal = RemovalPolicy(self.cluster, self._runtime, self.digest_exchange, self._copies)
-        # Starting at 0 forces one pass, because the map may have changed since startup.
-        adopted = 0
-        while True:
-            is_pending = hosting.pending_removal or hosting.awaited_forks
-            await self.cluster.wait_newer(adopted, REMOVAL_POLL_S if is_pending else MAP_WAIT_S)
-            if self.cluster.epoch > adopted or is_pending:
-                adopted = self.cluster.epoch
-                self._streams.refresh()
-                await self._runtime.run_between_steps(lambda: hosting.apply_map(removal.may_remove))
-                self.search_index.refresh()
-                self.splitter.wake()
-
     def _replicas_to_maintain(self) -> Iterable[Replica]:
         """Return the replicas to maintain, or none until a majority agrees with the local clock.
 
@@ -674,7 +667,7 @@ class NodeServer:
         return self._cached_name[1]
 
     def replica_for_account(self, account_id: str) -> Replica:
-        self.search_index.pacer.note_activity()
+        self.budget.note_activity()
         slot = compute_slot(account_id)
         shard = self.cluster.shard_of_slot(slot)
         replica = self._runtime.replicas.get(shard)

@@ -435,6 +435,7 @@ MOVED_MODULES = {
     "node.runtime.snapshot_sender": "node.peers.snapshot_sender",
     "node.runtime.timing": "node.common.timing",
     "node.scrub": "node.repair.scrub",
+    "node.search_index.pacing": "node.common.throttle",
     "node.services.addresses": "mime.addresses",
     "node.services.append": "node.services.writing.append",
     "node.services.blob_source": "node.services.reading.blob_source",

@@ -35,8 +35,9 @@ from mailraft.cluster.control.splits import build_child_record
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.control.trends import TrendTracker
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, meta_pb2
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import Peer, View
-from mailraft.node.common.timer import Sleep, end_sleep
+from mailraft.node.common.timer import end_sleep
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.channels import ChannelCache
@@ -133,24 +134,32 @@ class Controller:
     def _create_stub(self, peer: Peer) -> Any:
         return control_pb2_grpc.ControlServiceStub(self._channels.get(peer.address))
 
-    async def run(self, sleep: Sleep) -> None:
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "controller",
+            self._run_round,
+            interval_s=lambda: 0 if self._meta.is_leader else TICK_S,
+            on_failure=OnFailure.STOP_NODE,
+            first_delay_s=TICK_S,
+        )
+
+    async def close(self) -> None:
+        await self._channels.close()
+
+    async def _run_round(self) -> None:
+        if not self._meta.is_leader:
+            self.observation = None
+            self._reports.clear()
+            return
+        end_sleep(self._outdated)  # This removes it from the replica.
+        self._outdated = asyncio.get_running_loop().create_future()
+        self._meta.wake_on_apply(self._outdated)
         try:
-            while True:
-                await (self._pause() if self._meta.is_leader else sleep(TICK_S))
-                if not self._meta.is_leader:
-                    self.observation = None
-                    self._reports.clear()
-                    continue
-                end_sleep(self._outdated)  # This removes it from the replica.
-                self._outdated = asyncio.get_running_loop().create_future()
-                self._meta.wake_on_apply(self._outdated)
-                try:
-                    await self._tick()
-                except errors.MailraftError as error:
-                    self._uneventful_ticks = 0
-                    log.info("controller tick failed and will be retried: %s", error.message)
-        finally:
-            await self._channels.close()
+            await self._tick()
+        except errors.MailraftError as error:
+            self._uneventful_ticks = 0
+            log.info("controller tick failed and will be retried: %s", error.message)
+        await self._pause()
 
     @property
     def _is_idle(self) -> bool:

@@ -8,6 +8,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable
+from functools import partial
 
 import grpc
 
@@ -15,6 +16,7 @@ from mailraft.cluster.control.meta import state
 from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import MapFileError, TooOldError
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import Peer
 from mailraft.node.common.timer import NodeTimer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
@@ -45,10 +47,22 @@ class MapFollower:
         self._maps, self._credentials = maps, credentials
         self._on_exit = on_exit
 
-    async def run(self, meta: MetaGroup, timer: NodeTimer) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow_local_replica(meta, timer))
-            tasks.create_task(self._follow_peers())
+    def declare_tasks(self, meta: MetaGroup, timer: NodeTimer) -> list[BackgroundTask]:
+        return [
+            BackgroundTask(
+                "local map",
+                partial(self._follow_local_replica, meta, timer),
+                interval_s=0,
+                on_failure=OnFailure.STOP_NODE,
+            ),
+            BackgroundTask(
+                "map of peers",
+                self._follow_peers,
+                interval_s=RETRY_S,
+                on_failure=OnFailure.STOP_NODE,
+                first_delay_s=0,
+            ),
+        ]
 
     async def catch_up(self) -> None:
         """Install the newest map that any other node has.
@@ -76,16 +90,15 @@ class MapFollower:
         return cluster_map
 
     async def _follow_local_replica(self, meta: MetaGroup, timer: NodeTimer) -> None:
-        while True:
-            view = meta.get_local_view()
-            head = state.read_head(view) if view is not None else None
-            if view is not None and head is not None and head.epoch > self._maps.epoch:
-                newest = state.build_cluster_map(view)
-                assert newest is not None
-                self._install(newest)
-            sleeping = timer.sleep(REPLICA_CHECK_S)
-            meta.wake_on_apply(sleeping)
-            await sleeping
+        view = meta.get_local_view()
+        head = state.read_head(view) if view is not None else None
+        if view is not None and head is not None and head.epoch > self._maps.epoch:
+            newest = state.build_cluster_map(view)
+            assert newest is not None
+            self._install(newest)
+        sleeping = timer.sleep(REPLICA_CHECK_S)
+        meta.wake_on_apply(sleeping)
+        await sleeping
 
     async def _follow_peers(self) -> None:
         """Watch another node's map.
@@ -93,13 +106,11 @@ class MapFollower:
         This runs even if the node has its own meta replica, because that replica may be partitioned
         from its group.
         """
-        while True:
-            try:
-                await self._watch_one()
-            except (grpc.aio.AioRpcError, TimeoutError) as error:
-                reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else "timeout"
-                log.debug("the watch of another node's cluster map ended: %s", reason)
-            await asyncio.sleep(RETRY_S)
+        try:
+            await self._watch_one()
+        except (grpc.aio.AioRpcError, TimeoutError) as error:
+            reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else "timeout"
+            log.debug("the watch of another node's cluster map ended: %s", reason)
 
     async def _watch_one(self) -> None:
         current = self._maps.current()

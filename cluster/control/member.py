@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping
-from typing import Any
+from collections.abc import Mapping
 
 from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import Controller
@@ -59,7 +58,7 @@ class ClusterMember:
         self._options, self._maps = options, maps
         self._node: NodeServer | None = None  # None until the map has caught up.
         self._forwarder: Forwarder | None = None
-        self._tasks: list[asyncio.Task[None]] = []
+        self._controller: Controller | None = None
 
     def checks(self) -> Mapping[str, str]:
         return (
@@ -76,7 +75,7 @@ class ClusterMember:
             options=self._options, maps=maps, meta=MetaStateMachine(), failed=self.failed
         )
         meta = MetaGroup(maps, lambda: node.meta, stamp_ms=node.stamp_ms)
-        controller = Controller(maps, meta, credentials, now_s=now_s)
+        controller = self._controller = Controller(maps, meta, credentials, now_s=now_s)
         jobs = JobHandlers(meta, controller, now_s=now_s)
         routes = _NodeRoutes(node, maps)
         self._forwarder = Forwarder(routes, credentials)
@@ -84,34 +83,19 @@ class ClusterMember:
             [AdminHandlers(meta, controller, jobs).service(), jobs.service()],
             self._forwarder.wrap_handlers,
         )
-        self._tasks = [
-            self._start_task(follower.run(meta, node.timer)),
-            self._start_task(controller.run(node.timer.sleep)),
-            self._start_task(node.name_pointers.run(node.timer.sleep)),
-        ]
+        for task in follower.declare_tasks(meta, node.timer):
+            node.start_task(task)
+        node.start_task(controller.declare_task())
+        node.start_task(node.name_pointers.declare_task())
         return address
 
     async def stop(self, grace_s: float) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._node is not None:
             await self._node.stop(grace_s)
+        if self._controller is not None:
+            await self._controller.close()
         if self._forwarder is not None:
             await self._forwarder.close()
-
-    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Fail the process if a background task raised an exception, so that a bug cannot go
-        unnoticed.
-        """
-        error = None if task.cancelled() else task.exception()
-        if error is not None and not self.failed.done():
-            self.failed.set_exception(error)
 
     def _exit(self, error: TooOldError | None) -> None:
         if self.failed.done():

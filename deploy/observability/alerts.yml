@@ -134,6 +134,13 @@ groups:
         annotations:
           summary: "the daily scrub of {{ $labels.instance }} is overdue by {{ $value | humanizeDuration }}"
 
+      - alert: MailraftBackgroundTaskFailing
+        expr: mailraft_background_failing == 1 and increase(mailraft_background_failures_total[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the background task '{{ $labels.task }}' of {{ $labels.instance }} keeps failing"
+
       - alert: MailraftRequestIdsNearLimit
         expr: max by (shard) (mailraft_shard_request_ids) > 35e6
         for: 5m

@@ -249,6 +249,10 @@ tests:
       - {series: 'mailraft_shard_leader{shard="1", instance="n2"}', values: "0x70"}
       - {series: 'mailraft_scrub_overdue_seconds{instance="n1"}', values: "0+60x70"}
       - {series: 'mailraft_scrub_overdue_seconds{instance="n2"}', values: "0x70"}
+      - {series: 'mailraft_background_failing{task="scrub", instance="n1"}', values: "1x70"}
+      - {series: 'mailraft_background_failures_total{task="scrub", instance="n1"}', values: "1+6x70"}
+      - {series: 'mailraft_background_failing{task="scrub", instance="n2"}', values: "1x70"}
+      - {series: 'mailraft_background_failures_total{task="scrub", instance="n2"}', values: "1x70"}
       - {series: 'mailraft_shard_request_ids{shard="1", instance="n1"}', values: "40000000x70"}
       - {series: 'mailraft_shard_request_ids{shard="2", instance="n1"}', values: "25000000x70"}
     alert_rule_test:
@@ -257,6 +261,11 @@ tests:
         exp_alerts:
           - exp_labels: {shard: "1", instance: n1, severity: warning}
             exp_annotations: {summary: "the log of shard 1 has grown to 5GiB; at 8GiB, a replica needs another snapshot"}
+      - eval_time: 70m
+        alertname: MailraftBackgroundTaskFailing
+        exp_alerts:
+          - exp_labels: {task: scrub, instance: n1, severity: warning}
+            exp_annotations: {summary: "the background task 'scrub' of n1 keeps failing"}
       - eval_time: 70m
         alertname: MailraftScrubBehind
         exp_alerts:

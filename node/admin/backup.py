@@ -23,7 +23,7 @@ from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.common.interfaces import GroupId, LogCorruptError, View
-from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
@@ -65,7 +65,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self,
         node: BackupHost,
         runtime: Runtime,
-        lag_ms: Callable[[], float],
+        budget: BackgroundBudget,
         cold: ColdAccess | None = None,
         run_in_thread: RunInThread = asyncio.to_thread,
         hold_log: Callable[[GroupId, int], None] = lambda _group, _index: None,
@@ -75,11 +75,10 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
     ) -> None:
         """Create the service.
 
-        `lag_ms` returns the current event loop lag, for throttling. `hold_log` receives the index
-        after which a backup stream reads the log. `on_log_read` is called when such a read has
-        reached the end of the log.
+        `hold_log` receives the index after which a backup stream reads the log. `on_log_read` is
+        called when such a read has reached the end of the log.
         """
-        self._node, self._lag_ms, self._hold_log = node, lag_ms, hold_log
+        self._node, self._budget, self._hold_log = node, budget, hold_log
         self._cold, self._run_in_thread = cold or ColdAccess(ColdOptions()), run_in_thread
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._tokens, self._last_backup, self._busy = tokens, last_backup, False
@@ -113,7 +112,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
                 configuration_version=self._version(request.group),
                 last_slot=last_slot,
             )
-            throttle = Throttle(self._lag_ms, request.bytes_per_s)
+            throttle = Throttle(self._budget, request.bytes_per_s)
             async for response in _stream_packs(source, begin, throttle):
                 yield response
         except errors.MailraftError as error:
@@ -141,7 +140,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             validate.check_account_id(request.account_id)
             await self._catch_up(request.group)
             self._check_owned(request)
-            throttle = Throttle(self._lag_ms)
+            throttle = Throttle(self._budget)
             for batch in _iter_contents(self._store.view(request.group), request.account_id):
                 yield pb.ReadContentsResponse(messages=batch)
                 await throttle.pace(STEP_BYTES)
@@ -229,7 +228,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         last_slot = self._read_last_slot(request)
         self._hold_log(group, index)
         last, version = self._store.applied(group)[0], self._version(group)
-        log, throttle = self._store.log(group), Throttle(self._lag_ms, request.bytes_per_s)
+        log, throttle = self._store.log(group), Throttle(self._budget, request.bytes_per_s)
         while index < last:
             entries = log.entries(index + 1, last, STEP_BYTES)
             # The entries were compacted, possibly during this call.

@@ -42,8 +42,8 @@ from mailraft.node.cold import fence, inherited
 from mailraft.node.cold.problems import SHARED_PROBLEM
 from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.cold.session import COMMAND_DEADLINE_S, ColdContext, ColdStepError, LeaderSession
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import GroupId
-from mailraft.node.common.timer import Sleep
 from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
@@ -102,16 +102,17 @@ class ClaimKeeper:
         claim = self._find_claim(replica)
         return "" if claim is None else claim.problem
 
-    async def run(
-        self, context: ColdContext, replicas: Callable[[], Iterable[Replica]], sleep: Sleep
-    ) -> None:
-        """Check the claims until cancelled. Other work on cold storage does not delay this task."""
-        while True:
-            await sleep(CHECK_INTERVAL_S)
-            try:
-                await self.check_all(context, replicas())
-            except Exception:  # New mail does not depend on this task, so the node keeps running.
-                log.exception("the check of the claims in cold storage failed")
+    def declare_task(
+        self, context: ColdContext, replicas: Callable[[], Iterable[Replica]]
+    ) -> BackgroundTask:
+        """Return the task that checks the claims, which other cold storage work cannot delay."""
+        return BackgroundTask(
+            "cold storage claims",
+            lambda: self.check_all(context, replicas()),
+            interval_s=CHECK_INTERVAL_S,
+            on_failure=OnFailure.RETRY,
+            retry_s=CHECK_INTERVAL_S,
+        )
 
     async def check_all(self, context: ColdContext, replicas: Iterable[Replica]) -> None:
         """Check the claims of all shards that this node leads, with one listing."""

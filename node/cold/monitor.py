@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold.access import ColdAccess
 from mailraft.node.cold.samples import PackSample, choose_samples, find_pack_problem
-from mailraft.node.common.timer import Sleep
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.replica.shard import Replica
@@ -39,11 +39,17 @@ class AccessMonitor:
         self._failed: PackSample | None = None
         self.problem = ""
 
-    async def run(self, sleep: Sleep) -> None:
-        """Check the access until cancelled."""
-        await sleep(RETRY_S)  # The replicas first apply their logs.
-        while True:
-            await sleep(RETRY_S if await self.check() else INTERVAL_S)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "cold storage monitor",
+            self._run_round,
+            interval_s=lambda: RETRY_S if self.problem else INTERVAL_S,
+            on_failure=OnFailure.RETRY,
+            first_delay_s=RETRY_S,  # The replicas first apply their logs.
+        )
+
+    async def _run_round(self) -> None:
+        await self.check()
 
     async def check(self) -> str:
         """Check the access now, and return the problem, or "" if there is none."""
@@ -68,7 +74,7 @@ class AccessMonitor:
             sample = next(iter(choose_samples(self._replicas(), 1)), None)
         if sample is None and not self._needs_access():
             return ""
-        problem = await asyncio.to_thread(self._read, sample)
+        problem = await run_in_thread(self._read, sample)
         if sample is not None and not self._is_live(sample):
             return self.problem  # The pack may have been deleted during the request.
         self._failed = sample if problem else None

@@ -13,22 +13,17 @@ receives a snapshot.
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import Callable, Iterable
 
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import GroupId
-from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.messages import ReleaseLog
 from mailraft.node.engine.disk_space import GARBAGE_RATIO
-from mailraft.node.engine.errors import CorruptionError, DiskError
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.pruned_shards import PruningMonitor
-
-log = logging.getLogger(__name__)
 
 # An entry is released one round after it was seen, so that a follower that lags slightly needs no
 # snapshot. Only a recall, a restore or a split releases such recent entries.
@@ -49,18 +44,22 @@ class Reclaimer:
         self._holds: dict[GroupId, tuple[int, float]] = {}  # The index, and the end of the hold.
         # The base of the log and the size of the cold bodies, at the last garbage collection.
         self._collected: dict[GroupId, tuple[int, int]] = {}
+        self._collect_at_s = now_s() + ROUND_S
 
-    async def run(self, sleep: Sleep) -> None:
-        collect_at_s = now_s() + ROUND_S
-        while True:
-            try:
-                self.release_logs()
-                if (start_s := now_s()) >= collect_at_s:
-                    has_more = await self.collect_garbage()
-                    collect_at_s = now_s() + (0 if has_more else PAUSE_FACTOR) * (now_s() - start_s)
-            except (CorruptionError, DiskError) as error:
-                log.warning("cannot reclaim the disk space of deleted bodies now: %s", error)
-            await sleep(ROUND_S)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "disk space of bodies",
+            self.run_round,
+            interval_s=ROUND_S,
+            on_failure=OnFailure.RETRY,
+            first_delay_s=0,
+        )
+
+    async def run_round(self) -> None:
+        self.release_logs()
+        start_s = now_s()
+        if start_s >= self._collect_at_s and not await self.collect_garbage():
+            self._collect_at_s = now_s() + PAUSE_FACTOR * (now_s() - start_s)
 
     def hold_log(self, group: GroupId, index: int) -> None:
         """Record that a backup stream needs the entries after `index`. Log limits still apply."""
@@ -94,9 +93,9 @@ class Reclaimer:
                 current[replica.group] = base_index, shard.body_bytes
         if current == self._collected:
             return False
-        if await asyncio.to_thread(store.collect_garbage, GARBAGE_RATIO):
+        if await run_in_thread(store.collect_garbage, GARBAGE_RATIO):
             return True
-        await asyncio.to_thread(store.flush_memtables)
+        await run_in_thread(store.flush_memtables)
         self._collected = current
         return False
 

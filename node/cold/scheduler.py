@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
 
 from mailraft.node.cold.session import ColdContext
 from mailraft.node.cold.shard import ColdShard
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import GroupId
-from mailraft.node.common.timer import Sleep
 from mailraft.node.replica.shard import Replica
 
 log = logging.getLogger(__name__)
@@ -40,9 +39,14 @@ class ColdScheduler:
         shard = self._shards.get(replica.group)
         return shard.problem if shard is not None and shard.replica is replica else ""
 
-    async def run(self, sleep: Sleep) -> None:
-        while True:
-            await (asyncio.sleep(0) if await self.run_round() else sleep(PAUSE_S))
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "cold storage",
+            self.run_round,
+            interval_s=PAUSE_S,
+            on_failure=OnFailure.RETRY,
+            first_delay_s=0,
+        )
 
     async def run_round(self) -> bool:
         """Run one step in each shard, and return whether any has more work to do at once."""

@@ -43,6 +43,7 @@ class ColdTasks:
         channels: ChannelCache,
         reserve: DiskReserve,
         metrics: ColdMetrics,
+        throttle: Throttle,
         replicas: Callable[[], Iterable[Replica]],
         maintained: Callable[[], Iterable[Replica]],
         settings: Callable[[], ColdSettings],
@@ -58,7 +59,6 @@ class ColdTasks:
         self.claims = ClaimKeeper(lambda: view.feature_level, claimer.run)
         self.readiness = Readiness(view, connect_to_peers(view, channels), now_s, prober.run)
         self._continuity = ContinuityCheck(view.cluster_id, replicas, prober.run)
-        throttle = Throttle(runtime.timer.lag.recent_lag_ms)
         self.context = ColdContext(
             cluster_id=view.cluster_id,
             settings=settings,

@@ -7,8 +7,11 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextvars import copy_context
 from functools import partial
 from typing import Any
+
+from mailraft.node.common.background import count_cpu
 
 
 class WorkerThread:
@@ -27,7 +30,8 @@ class WorkerThread:
         if self._thread.ident is None:
             self._thread.start()
         future: Future[Any] = Future()
-        self._calls.put(partial(_call, future, partial(function, *arguments)))
+        measured = partial(copy_context().run, count_cpu()(function), *arguments)
+        self._calls.put(partial(_call, future, measured))
         return await asyncio.wrap_future(future)
 
     def close(self) -> None:

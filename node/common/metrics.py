@@ -66,6 +66,37 @@ class ColdMetrics:
         )
 
 
+class BackgroundMetrics:
+    """The metrics of a node's background tasks, each of which has a fixed name."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.cpu_seconds = Counter(
+            "mailraft_background_cpu_seconds_total",
+            "CPU time of a background task, without that of RocksDB's compaction threads.",
+            ("task",),
+            registry=registry,
+        )
+        self.failures = Counter(
+            "mailraft_background_failures_total",
+            "Rounds of a background task that ended with an error.",
+            ("task",),
+            registry=registry,
+        )
+        self.failing = Gauge(
+            "mailraft_background_failing",
+            "1 if the last round of a background task ended with an error, otherwise 0.",
+            ("task",),
+            registry=registry,
+        )
+        self.last_success = Gauge(
+            "mailraft_background_last_success_timestamp_seconds",
+            "Time at which a background task last completed a round, or 0 if it has not done so "
+            "since the node started. Some tasks run only when they have work.",
+            ("task",),
+            registry=registry,
+        )
+
+
 class NodeMetrics:
     """The counters, gauges and histograms that a node's components update."""
 
@@ -162,6 +193,7 @@ class NodeMetrics:
             registry=registry,
         )
         self.cold = ColdMetrics(registry)
+        self.background = BackgroundMetrics(registry)
         self.clock_skew = Gauge(
             "mailraft_clock_skew_seconds",
             "Seconds by which this node's wall clock is ahead of its peers' clocks, or of "

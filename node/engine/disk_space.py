@@ -8,18 +8,16 @@ per second, and never by apply(), which must behave identically on every replica
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import ReplicaId, get_node_number
-from mailraft.node.common.timer import Sleep
 from mailraft.node.engine.admission import adds_data
 from mailraft.node.engine.backend import DiskUsage
-from mailraft.node.engine.errors import DiskError
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -108,42 +106,47 @@ class DiskSpace:
             )
 
 
-async def transfer_leadership_while_full(
-    space: DiskSpace,
-    usage: Callable[[], DiskUsage],
-    transfer_all_leadership: Callable[[], None],
-    sleep: Sleep,
-) -> None:
-    """Poll the disk, and transfer leadership away while it is full.
-
-    Runs until cancelled.
+def declare_disk_check(
+    space: DiskSpace, usage: Callable[[], DiskUsage], transfer_all_leadership: Callable[[], None]
+) -> BackgroundTask:
+    """Return the task that polls the disk, and transfers leadership away while it is full.
 
     A replica whose disk is also full is never a transfer target. If there is no target, this node
     remains the leader and accepts deletions.
     """
-    while True:
+
+    async def check() -> None:
         space.update(usage())  # The kernel answers from memory, so a thread would only add cost.
         if space.full:
             transfer_all_leadership()
-        await sleep(POLL_INTERVAL_S)
+
+    return BackgroundTask(
+        "disk", check, interval_s=POLL_INTERVAL_S, on_failure=OnFailure.STOP_NODE, first_delay_s=0
+    )
 
 
-async def collect_garbage(space: DiskSpace, collect: Callable[[float], bool]) -> None:
-    """Periodically reclaim the space of deleted messages, more often while the disk is full.
+def declare_garbage_collection(
+    space: DiskSpace, collect: Callable[[float], bool]
+) -> BackgroundTask:
+    """Return the task that reclaims the space of deleted messages, more often on a full disk.
 
-    Runs until cancelled. `collect` runs one step if the garbage exceeds the given fraction, and
-    returns True if more work may remain.
+    `collect` runs one step if the garbage exceeds the given fraction, and returns True if more work
+    may remain.
     """
     next_run_s = 0.0
-    while True:
-        await asyncio.sleep(COLLECT_EVERY_FULL_S)
+
+    async def run_round() -> None:
+        nonlocal next_run_s
         if time.monotonic() < next_run_s and not space.full:
-            continue
-        try:
-            while await asyncio.to_thread(
-                collect, GARBAGE_RATIO_FULL if space.full else GARBAGE_RATIO
-            ):
-                pass
-        except DiskError as error:
-            log.warning("cannot reclaim the disk space of deleted messages now: %s", error)
+            return
+        while await run_in_thread(collect, GARBAGE_RATIO_FULL if space.full else GARBAGE_RATIO):
+            pass
         next_run_s = time.monotonic() + COLLECT_EVERY_S
+
+    return BackgroundTask(
+        "garbage",
+        run_round,
+        interval_s=COLLECT_EVERY_FULL_S,
+        on_failure=OnFailure.RETRY,
+        retry_s=COLLECT_EVERY_FULL_S,
+    )

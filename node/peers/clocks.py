@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from mailraft.node.common.timer import Sleep
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -121,12 +121,14 @@ class PeerClocks:
         return own_ms
 
 
-async def transfer_leadership_while_skewed(
-    clocks: PeerClocks, transfer_all_leadership: Callable[[], None], sleep: Sleep
-) -> None:
-    """Transfer leadership away for as long as the local clock is skewed. Runs until cancelled."""
+def declare_clock_check(
+    clocks: PeerClocks, transfer_all_leadership: Callable[[], None]
+) -> BackgroundTask:
+    """Return the task that transfers leadership away for as long as the local clock is skewed."""
     was_skewed = False
-    while True:
+
+    async def check() -> None:
+        nonlocal was_skewed
         if clocks.is_skewed:
             transfer_all_leadership()
         if clocks.is_skewed is not was_skewed:
@@ -141,4 +143,7 @@ async def transfer_leadership_while_skewed(
                 )
             else:
                 log.info("the wall clock of this node agrees with its peers again")
-        await sleep(CHECK_EVERY_S)
+
+    return BackgroundTask(
+        "clock", check, interval_s=CHECK_EVERY_S, on_failure=OnFailure.STOP_NODE, first_delay_s=0
+    )

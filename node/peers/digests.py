@@ -9,13 +9,17 @@ quorum. A witness has no digests, so two full replicas that differ are reported 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 
 import grpc
 
 from mailraft.internal.v1 import peer_service_pb2, peer_service_pb2_grpc
+from mailraft.node.common.background import (
+    BackgroundTask,
+    OnFailure,
+    gather_measured,
+)
 from mailraft.node.common.interfaces import (
     ClusterView,
     GroupId,
@@ -25,7 +29,6 @@ from mailraft.node.common.interfaces import (
     is_witness,
 )
 from mailraft.node.common.metrics import NodeMetrics
-from mailraft.node.common.timer import Sleep
 from mailraft.node.peers.agreement import Digests, compare
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
@@ -42,7 +45,7 @@ _DigestsByGroup = dict[GroupId, dict[ReplicaId, Digests]]
 
 
 class DigestExchange:
-    """Exchanges state digests with the peers to detect divergence, until `run` is cancelled."""
+    """Exchanges state digests with the peers to detect divergence."""
 
     def __init__(
         self,
@@ -59,10 +62,13 @@ class DigestExchange:
         # The groups without a local replica whose health a caller wants to know.
         self._remote_groups: set[GroupId] = set()
 
-    async def run(self, sleep: Sleep) -> None:
-        while True:
-            await sleep(COMPARE_S * max(1.0, len(self._replicas) / GROUPS_MAX))
-            await self.run_round()
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "digests",
+            self.run_round,
+            interval_s=lambda: COMPARE_S * max(1.0, len(self._replicas) / GROUPS_MAX),
+            on_failure=OnFailure.STOP_NODE,
+        )
 
     def digests(self, group: GroupId) -> Digests:
         """Return the local replica's recent digests, in ascending order of applied index."""
@@ -140,8 +146,8 @@ class DigestExchange:
                 groups_by_node
             ):
                 groups_by_node[node].append(group)
-        for replicas in await asyncio.gather(
-            *(self._query_peer(peer, groups_by_node[peer.node]) for peer in peers)
+        for replicas in await gather_measured(
+            [self._query_peer(peer, groups_by_node[peer.node]) for peer in peers]
         ):
             for each in replicas:
                 if each.diverged:

@@ -17,8 +17,8 @@ import grpc
 
 from mailraft.internal.v1 import snapshot_pb2
 from mailraft.node.common import failpoints
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import ClusterView, GroupId, LogBase
-from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.messages import SnapshotArrived
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
@@ -66,11 +66,17 @@ class SnapshotReceiver:
         self._store, self._host = runtime.store, runtime.host
         self._receiving: dict[GroupId, _IncomingSnapshot] = {}
 
-    async def run(self, sleep: Sleep) -> None:
-        """Delete the partial snapshots that their senders have abandoned. Runs until cancelled."""
-        while True:
-            await sleep(EXPIRE_EVERY_S)
-            self._expire(RESUME_S_MAX)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "partial snapshots",
+            self._delete_abandoned,
+            interval_s=EXPIRE_EVERY_S,
+            on_failure=OnFailure.RETRY,
+        )
+
+    async def _delete_abandoned(self) -> None:
+        """Delete the partial snapshots that their senders have abandoned."""
+        self._expire(RESUME_S_MAX)
 
     async def serve(
         self,

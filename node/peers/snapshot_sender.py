@@ -17,6 +17,7 @@ from dataclasses import dataclass
 import grpc
 
 from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import ClusterView, get_node_number
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.messages import SnapshotRequest, SnapshotSent
@@ -148,22 +149,26 @@ class SnapshotSender:
         else:
             self._queue.put_nowait(request)
 
-    async def run(self) -> None:
-        while True:
-            request = await self._queue.get()
-            try:
-                await self._send(request)
-                self._submit(SnapshotSent(request.group, request.replica))
-                self.metrics.sent += 1
-            except (SnapshotRejectedError, EngineError, *_RESUMABLE_ERRORS) as error:
-                self.metrics.failed += 1
-                log.warning(
-                    "snapshot of shard %d to node %d failed: %s",
-                    request.group,
-                    get_node_number(request.replica),
-                    _describe_error(error),
-                )
-                self._report_later(request)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "snapshots", self._send_next, interval_s=0, on_failure=OnFailure.STOP_NODE
+        )
+
+    async def _send_next(self) -> None:
+        request = await self._queue.get()
+        try:
+            await self._send(request)
+            self._submit(SnapshotSent(request.group, request.replica))
+            self.metrics.sent += 1
+        except (SnapshotRejectedError, EngineError, *_RESUMABLE_ERRORS) as error:
+            self.metrics.failed += 1
+            log.warning(
+                "snapshot of shard %d to node %d failed: %s",
+                request.group,
+                get_node_number(request.replica),
+                _describe_error(error),
+            )
+            self._report_later(request)
 
     def _report_later(self, request: SnapshotRequest) -> None:
         event = SnapshotSent(request.group, request.replica)

@@ -10,9 +10,12 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import GroupId
+from mailraft.node.common.throttle import Throttle
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.query_index import cache
@@ -26,8 +29,9 @@ log = logging.getLogger(__name__)
 
 TABLES_DIRECTORY = "query-index"
 ROUND_INTERVAL_S, RETRY_S = 15.0, 300.0
-# The shares of the event loop's time for finding the large accounts, and for reading them.
-SCAN_SHARE, READ_SHARE = 0.005, 0.2
+ACCOUNTS_PER_S = (
+    2_000  # The rate of the scan for large accounts, which repeats on an idle node too.
+)
 SLICE_S = 0.003
 # A file is replaced when it lacks this many messages or changes, or any change and is this old.
 BEHIND_MAX, AGE_MAX_S = 10_000, 86_400.0
@@ -43,23 +47,26 @@ class TableSaver:
         files: TableFiles,
         replicas: Callable[[], Iterable[Replica]],
         is_disk_full: Callable[[], bool],
+        throttle: Throttle,
     ) -> None:
+        self._throttle = throttle
         self._cache, self._files = indexes, files
         self._replicas, self._is_disk_full = replicas, is_disk_full
         # The applied index at which each shard was last scanned, and its large accounts.
         self._scanned: dict[GroupId, tuple[int, list[bytes]]] = {}
 
-    async def run(self) -> None:
-        """Maintain the files until the task is cancelled."""
-        while True:
-            await asyncio.sleep(ROUND_INTERVAL_S)
-            try:
-                await self.run_round()
-            except errors.OverloadedError:
-                continue
-            except Exception as error:  # noqa: BLE001 - queries work without the files
-                log.warning("cannot save the query index; retrying in %d s: %r", RETRY_S, error)
-                await asyncio.sleep(RETRY_S)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "query index",
+            self._run_unless_overloaded,
+            interval_s=ROUND_INTERVAL_S,
+            on_failure=OnFailure.RETRY,
+            retry_s=RETRY_S,
+        )
+
+    async def _run_unless_overloaded(self) -> None:
+        with suppress(errors.OverloadedError):  # Queries have priority in the cache.
+            await self.run_round()
 
     async def run_round(self) -> None:
         """Save the outdated tables of the shards that have changed, and delete obsolete files."""
@@ -68,7 +75,7 @@ class TableSaver:
             applied_index, prefixes = self._scanned.get(replica.group, (0, []))
             if applied_index != replica.applied_index:
                 applied_index = replica.applied_index
-                prefixes = await _find_large_accounts(replica)
+                prefixes = await _find_large_accounts(replica, self._throttle)
                 for prefix in prefixes:
                     await self._save_if_due(replica, prefix)
             scanned[replica.group] = applied_index, prefixes
@@ -95,7 +102,8 @@ class TableSaver:
             busy_s = await self._update_and_save(replica, prefix, index)
             while busy_s is not None:
                 # The index is not locked during the pause, so a query can continue at full speed.
-                await asyncio.sleep(busy_s / READ_SHARE - busy_s)
+                await self._throttle.pace_cpu(busy_s)
+                await asyncio.sleep(0)
                 busy_s = await self._update_and_save(replica, prefix, index)
         if not (was_cached or index.lists):
             self._cache.discard(prefix)
@@ -128,17 +136,16 @@ class TableSaver:
             return None
 
 
-async def _find_large_accounts(replica: Replica) -> list[bytes]:
+async def _find_large_accounts(replica: Replica, throttle: Throttle) -> list[bytes]:
     prefixes, after = [], ""
     while not replica.stopped:
-        start_cpu_s = time.thread_time()
         accounts, after = queries.list_accounts(replica.view, after, _SCANNED_ACCOUNTS)
         prefixes += [
             account_key_prefix(name)
             for name, record in accounts
             if record.used_messages >= cache.LARGE_ACCOUNT_MESSAGES
         ]
-        await asyncio.sleep((time.thread_time() - start_cpu_s) / SCAN_SHARE)
+        await throttle.pace(0, len(accounts), ACCOUNTS_PER_S)
         if not after:
             break
     return prefixes

@@ -13,7 +13,7 @@ from __future__ import annotations
 import heapq
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from itertools import groupby
 from operator import itemgetter
 
@@ -21,7 +21,7 @@ import grpc
 
 from mailraft.internal.v1 import audit_service_pb2, audit_service_pb2_grpc, record_pb2
 from mailraft.node.common.interfaces import GroupId
-from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, UnknownGroupError
 from mailraft.node.engine.store import NodeStore
@@ -142,11 +142,10 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
         store: NodeStore,
         scrub: Scrub,
         repairs: RepairManager,
-        lag_ms: Callable[[], float],
+        budget: BackgroundBudget,
         packs: PackScrub,
     ) -> None:
-        """Create the service. `lag_ms` returns the current event loop lag, for throttling."""
-        self._store, self._scrub, self._repairs, self._lag_ms = store, scrub, repairs, lag_ms
+        self._store, self._scrub, self._repairs, self._budget = store, scrub, repairs, budget
         self._packs, self._busy = packs, False
 
     async def AuditBodies(  # noqa: N802  # the name of the RPC
@@ -200,7 +199,7 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
 
     async def _audit(self, group: GroupId) -> AsyncIterator[audit_service_pb2.AuditBodiesResponse]:
         audit = BodyAudit(self._store, group)
-        sent_s, throttle = time.monotonic(), Throttle(self._lag_ms)
+        sent_s, throttle = time.monotonic(), Throttle(self._budget)
         for rows, size_bytes in audit.steps():
             await throttle.pace(size_bytes, rows, ROWS_PER_S)
             if time.monotonic() - sent_s >= SEND_S:

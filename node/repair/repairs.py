@@ -8,15 +8,14 @@ then.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from mailraft.internal.v1 import recovery_service_pb2 as pb
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import ClusterView, Configuration, GroupId
-from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.errors import UnknownGroupError
 from mailraft.node.engine.files import quarantine
@@ -73,10 +72,10 @@ class RepairManager:
         # The reason for the current quarantine, or "" if there is none.
         self.quarantine_reason = quarantine.read_reason(directory) or ""
 
-    async def run(self, sleep: Sleep) -> None:
-        while True:
-            await sleep(POLL_INTERVAL_S)
-            await self.run_round()
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "repairs", self.run_round, interval_s=POLL_INTERVAL_S, on_failure=OnFailure.STOP_NODE
+        )
 
     async def on_damaged(self, group: GroupId, reason: str) -> None:
         """Quarantine a damaged local replica, so that it stops serving and is rebuilt.
@@ -174,7 +173,7 @@ class RepairManager:
             named = " ".join(map(str, forced))
             self.copies.keep_quarantine(f"shards {named} were forced after the damage")
         else:
-            await asyncio.to_thread(quarantine.drop, self._directory)
+            await run_in_thread(quarantine.drop, self._directory)
             log.warning(
                 "all damaged data on this node has been restored from its peers (%s)",
                 self.quarantine_reason,

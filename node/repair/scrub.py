@@ -18,9 +18,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import closing
 from pathlib import Path
 
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import GroupId, LogCorruptError
-from mailraft.node.common.throttle import Throttle
-from mailraft.node.common.timer import NodeTimer, end_sleep
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine.errors import (
     CorruptionError,
     FileDamagedError,
@@ -60,7 +60,7 @@ DamageCallback = Callable[[GroupId, str], Awaitable[None]]
 
 
 class Scrub:
-    """Runs the periodic and on-demand scrub passes of a node, until `run` is cancelled."""
+    """Runs the periodic and on-demand scrub passes of a node."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Scrub:
         store: NodeStore,
         *,
         bytes_per_s: int | None,
-        lag_ms: Callable[[], float],
+        budget: BackgroundBudget,
         file_damaged: Callable[[FileDamagedError], None],
         replica_damaged: DamageCallback,
         stopped: Callable[[], list[GroupId]],
@@ -78,7 +78,6 @@ class Scrub:
         """Create the scrubber, and load its saved progress.
 
         A `bytes_per_s` of 0 disables automatic passes, and None adapts the rate to the store.
-        `lag_ms` returns the event loop lag.
         `stopped` returns the groups whose replicas have stopped, which are checked immediately.
         `rewriters` maps additional files to check to the functions that rewrite them from memory.
         `check_packs` checks a shard's cold storage, and returns the number of new errors.
@@ -86,12 +85,13 @@ class Scrub:
         self._directory, self._store = directory, store
         self._automatic, self._adapts_rate = bytes_per_s != 0, bytes_per_s is None
         self._expected_bytes = 0
-        self._throttle = Throttle(lag_ms, bytes_per_s or BYTES_PER_S)
+        self._throttle = Throttle(budget, bytes_per_s or BYTES_PER_S)
         self._file_damaged, self._replica_damaged = file_damaged, replica_damaged
         self._stopped, self._checked_stopped = stopped, set[GroupId]()
         self._rewriters, self._check_packs = rewriters, check_packs
         self._is_requested = False
-        self._sleeping: asyncio.Future[None] | None = None
+        self._wakeup = asyncio.Event()
+        self._first_pass_s = time.monotonic() + FIRST_PASS_DELAY_S
         self._saved_s = time.monotonic()
         self.running = False
         self.state = load(directory / SCRUB_FILE)
@@ -109,20 +109,24 @@ class Scrub:
         if not self.running:
             self.state.group, self._position = -1, ScrubPosition()
             self._is_requested = True
-            end_sleep(self._sleeping)
+            self._wakeup.set()
 
-    async def run(self, timer: NodeTimer) -> None:
-        first_pass_s = time.monotonic() + FIRST_PASS_DELAY_S
-        while True:
-            if not self._is_requested:
-                self._sleeping = timer.sleep(RECHECK_DELAY_S)
-                await self._sleeping
-            if not self._is_requested:
-                await self._check_stopped()
-            is_due = self._automatic and time.monotonic() >= first_pass_s and self._is_due()
-            if self._is_requested or is_due:
-                self._is_requested = False
-                await self.run_pass()
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "scrub",
+            self._run_round,
+            interval_s=RECHECK_DELAY_S,
+            on_failure=OnFailure.RETRY,
+            wakeup=self._wakeup,
+        )
+
+    async def _run_round(self) -> None:
+        if not self._is_requested:
+            await self._check_stopped()
+        is_due = self._automatic and time.monotonic() >= self._first_pass_s and self._is_due()
+        if self._is_requested or is_due:
+            await self.run_pass()
+            self._is_requested = False  # A requested pass that has failed is retried.
 
     async def run_pass(self) -> None:
         """Run one scrub pass, which verifies the stored data, or resume an interrupted pass."""
@@ -132,7 +136,7 @@ class Scrub:
             if not self._position.begun_ms:
                 state.begun_ms, state.read_bytes = _wall_ms(), 0
                 self._position = ScrubPosition(state.begun_ms)
-            stored_bytes = await asyncio.to_thread(self._store.approximate_bytes)
+            stored_bytes = await run_in_thread(self._store.approximate_bytes)
             self._expected_bytes = max(int(READ_FACTOR * stored_bytes), state.completed_bytes)
             if state.group < 0:
                 await self._check_files()
@@ -162,7 +166,7 @@ class Scrub:
     async def _check_files(self) -> None:
         state, position = self.state, self._position
         database = self._directory / DATABASE_DIRECTORY
-        for path in await asyncio.to_thread(self._list_unchecked_files):
+        for path in await run_in_thread(self._list_unchecked_files):
             await self._check_stopped()
             check = await self._check_file(path)
             if check.problem:
@@ -201,7 +205,7 @@ class Scrub:
     async def _check_file(self, path: Path) -> FileCheck:
         check = FileCheck(path, self.state.files.get(path.name))
         steps = check.steps()
-        while (size_bytes := await asyncio.to_thread(next, steps, None)) is not None:
+        while (size_bytes := await run_in_thread(next, steps, None)) is not None:
             await self._pace(size_bytes)
         return check
 
@@ -315,7 +319,7 @@ class Scrub:
 
     async def _save(self, *, now: bool = False) -> None:
         if now or time.monotonic() - self._saved_s >= SAVE_EVERY_S:
-            await asyncio.to_thread(save, self._directory, self.state, self._position)
+            await run_in_thread(save, self._directory, self.state, self._position)
             self._saved_s = time.monotonic()
 
 

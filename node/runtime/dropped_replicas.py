@@ -12,8 +12,7 @@ import gc
 import logging
 import time
 
-from mailraft.node.common.timer import Sleep
-from mailraft.node.engine.errors import CorruptionError, DiskError
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.engine.store import NodeStore
 
 log = logging.getLogger(__name__)
@@ -23,22 +22,31 @@ POLL_S, RETRY_S = 10.0, 60.0
 GARBAGE_RATIO_AFTER_REMOVAL = 0.05
 
 
-async def reclaim_dropped_replicas(store: NodeStore, sleep: Sleep) -> None:
-    """Reclaim disk space whenever the data of a replica was deleted. Runs until cancelled."""
-    is_complete, next_collection_s = True, 0.0
-    while True:
-        await sleep(POLL_S if is_complete else RETRY_S)
-        store.drop_retired()
-        if store.has_retired and time.monotonic() >= next_collection_s:
+class DroppedReplicaReclaimer:
+    """Reclaims disk space whenever the data of a replica was deleted."""
+
+    def __init__(self, store: NodeStore) -> None:
+        self._store = store
+        self._is_complete = True
+        self._next_collection_s = 0.0
+
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "dropped replicas",
+            self.run_round,
+            interval_s=lambda: POLL_S if self._is_complete else RETRY_S,
+            on_failure=OnFailure.RETRY,
+            retry_s=RETRY_S,
+        )
+
+    async def run_round(self) -> None:
+        self._store.drop_retired()
+        if self._store.has_retired and time.monotonic() >= self._next_collection_s:
             # The traceback of a failed call can hold a view in a reference cycle, which a quiet
             # node would not collect for hours.
             gc.collect()
-            next_collection_s = time.monotonic() + RETRY_S
-        try:
-            is_complete = await reclaim_once(store)
-        except (CorruptionError, DiskError) as error:
-            is_complete = False
-            log.warning("cannot reclaim the disk space of removed replicas now: %s", error)
+            self._next_collection_s = time.monotonic() + RETRY_S
+        self._is_complete = await reclaim_once(self._store)
 
 
 async def reclaim_once(store: NodeStore) -> bool:
@@ -50,12 +58,12 @@ async def reclaim_once(store: NodeStore) -> bool:
     markers = store.list_dropped()
     if not markers:
         return True
-    await asyncio.to_thread(store.flush_memtables)  # The write-ahead log holds bodies too.
+    await run_in_thread(store.flush_memtables)  # The write-ahead log holds bodies too.
     for marker in markers:
-        await asyncio.to_thread(store.compact_dropped, marker)
+        await run_in_thread(store.compact_dropped, marker)
     while True:
         start_s = time.monotonic()
-        if not await asyncio.to_thread(store.collect_garbage, GARBAGE_RATIO_AFTER_REMOVAL):
+        if not await run_in_thread(store.collect_garbage, GARBAGE_RATIO_AFTER_REMOVAL):
             break
         await asyncio.sleep(time.monotonic() - start_s)  # Leave half of the disk's time to mail.
     if store.measure_garbage_ratio() > GARBAGE_RATIO_AFTER_REMOVAL:

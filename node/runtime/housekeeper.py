@@ -11,12 +11,15 @@ does no harm, because a task stays scheduled until it is complete.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
 
 from mailraft.internal.v1 import command_pb2
-from mailraft.node.common.timer import Sleep
+from mailraft.node.common.background import (
+    BackgroundTask,
+    OnFailure,
+    gather_measured,
+)
 from mailraft.node.mailstore import shard_clock
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.replica.shard import Replica
@@ -34,7 +37,7 @@ STEP_DEADLINE_S = 10.0
 
 
 class Housekeeper:
-    """Runs the maintenance tasks of the shards that this node leads, until `run` is cancelled.
+    """Runs the maintenance tasks of the shards that this node leads.
 
     `stamp_ms` returns the time for a command. It raises NoLeaderError while the local clock is
     skewed, so that a clock jump in the middle of a round cannot expunge anything.
@@ -55,10 +58,16 @@ class Housekeeper:
         self._policy = policy
         self._scans: dict[Replica, ExpiryScan] = {}
 
-    async def run(self, sleep: Sleep) -> None:
-        while True:
-            has_more = await self.run_round()
-            await (asyncio.sleep(BUSY_PAUSE_S) if has_more else sleep(PAUSE_S))
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "housekeeper",
+            self.run_round,
+            interval_s=PAUSE_S,
+            on_failure=OnFailure.RETRY,
+            first_delay_s=0,
+            busy_interval_s=BUSY_PAUSE_S,
+            retry_s=PAUSE_S,
+        )
 
     async def run_round(self) -> bool:
         """Run a few maintenance steps in each shard led here, and return whether more are
@@ -68,7 +77,8 @@ class Housekeeper:
         work = [*map(self._maintain_shard, leading)]
         expiring = leading if expiry.get_default_ages(self._policy()) else []
         self._scans = {each: self._scans[each] for each in expiring if each in self._scans}
-        return any(await asyncio.gather(*work, *map(self._expire_messages, expiring)))
+        work += map(self._expire_messages, expiring)
+        return any(await gather_measured(work))
 
     async def _expire_messages(self, replica: Replica) -> bool:
         """Take one step of a shard's scan for expired messages, and return whether more remain."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
 
 from mailraft.internal.v1 import command_pb2, split_pb2
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import ClusterView, GroupId, get_node_number, is_witness
 from mailraft.node.common.throttle import Throttle
 from mailraft.node.consensus.forcing import count_forced_recoveries
@@ -28,7 +30,7 @@ STEP_DEADLINE_S = 10.0
 
 
 class Splitter:
-    """Keeps the forks of a node in line with the replicated state, until `run` is cancelled.
+    """Keeps the forks of a node in line with the replicated state.
 
     Call `wake` when a SplitRecord or the cluster map has changed. Copying pauses while
     `has_disk_space` returns False.
@@ -46,6 +48,7 @@ class Splitter:
         self._view, self._runtime, self._forks = view, runtime, runtime.store.forks
         self._throttle, self._stamp_ms, self._has_disk_space = throttle, stamp_ms, has_disk_space
         self._wakeup = asyncio.Event()
+        self._is_active = False
         self._durable_tokens: dict[GroupId, int] = {}
 
     def wake(self) -> None:
@@ -92,20 +95,24 @@ class Splitter:
         if token not in tokens or len(tokens) != sum(not witness for _, witness in places):
             raise errors.JobConflictError(f"a replica of shard {group} has not finished its copy")
 
-    async def run(self) -> None:
-        while True:
-            self._wakeup.clear()
-            is_active = False
-            for group in list(self._runtime.replicas):
-                try:
-                    is_active |= await self._advance(group)
-                except (errors.MailraftError, CorruptionError) as error:
-                    log.warning("shard %d: the split is delayed: %s", group, error)
-                    is_active = True
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S if is_active else None):
-                    await self._wakeup.wait()
-            await asyncio.sleep(0)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "splits",
+            self.run_round,
+            interval_s=lambda: POLL_S if self._is_active else math.inf,
+            on_failure=OnFailure.RETRY,
+            first_delay_s=0,
+            wakeup=self._wakeup,
+        )
+
+    async def run_round(self) -> None:
+        self._is_active = False
+        for group in list(self._runtime.replicas):
+            try:
+                self._is_active |= await self._advance(group)
+            except (errors.MailraftError, CorruptionError) as error:
+                log.warning("shard %d: the split is delayed: %s", group, error)
+                self._is_active = True
 
     async def _advance(self, group: GroupId) -> bool:
         """Do the next work for a replica, and return whether it must be checked again."""

@@ -6,19 +6,13 @@ witnesses therefore compacts its store regularly while it discards entries.
 
 from __future__ import annotations
 
-import asyncio
-import logging
-
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number, is_witness
-from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.engine.admission import adds_data
-from mailraft.node.engine.errors import DiskError
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import errors
-
-log = logging.getLogger(__name__)
 
 COMPACT_EVERY_S = 5.0
 # The pause after a compaction is at least this many times its duration, which is long only while
@@ -57,8 +51,8 @@ def check_witness_space(host: RaftHost, group: GroupId, command: command_pb2.Com
         )
 
 
-async def compact_discarded_logs(runtime: Runtime, sleep: Sleep) -> None:
-    """Compact the store whenever a witness node has discarded entries. Runs until cancelled.
+def declare_log_compaction(runtime: Runtime) -> BackgroundTask:
+    """Return the task that compacts the store whenever a witness node has discarded entries.
 
     Otherwise RocksDB would keep discarded bodies in its write-ahead log and its blob files until
     much more has been written. A node with a full replica of a shard is left to the ordinary
@@ -66,18 +60,20 @@ async def compact_discarded_logs(runtime: Runtime, sleep: Sleep) -> None:
     """
     store, pause_s = runtime.store, COMPACT_EVERY_S
     compacted: dict[GroupId, int] = {}
-    while True:
-        await sleep(pause_s)
+
+    async def compact() -> None:
+        nonlocal compacted, pause_s
         replicas = [each for group, each in runtime.replicas.items() if group != META_GROUP]
         if not all(each.is_witness for each in replicas):
-            continue
+            return
         bases = {each.group: store.log_range(each.group)[0] for each in replicas}
         if bases == compacted:
-            continue
+            return
         start_s = now_s()
-        try:
-            await asyncio.to_thread(store.compact)
-            compacted = bases
-        except DiskError as error:
-            log.warning("cannot reclaim the disk space of discarded log entries now: %s", error)
+        await run_in_thread(store.compact)
+        compacted = bases
         pause_s = max(COMPACT_EVERY_S, PAUSE_FACTOR * (now_s() - start_s))
+
+    return BackgroundTask(
+        "witness disk", compact, interval_s=lambda: pause_s, on_failure=OnFailure.RETRY
+    )

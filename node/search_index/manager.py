@@ -22,8 +22,14 @@ from typing import Any, TypeVar
 
 from mailraft.internal.v1 import search_index_service_pb2 as pb
 from mailraft.node.cold.reader import ColdReader
+from mailraft.node.common.background import (
+    BackgroundTask,
+    OnFailure,
+    add_cpu,
+)
 from mailraft.node.common.interfaces import Delete, Effect, GroupId, Put, View
 from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.store import NodeStore
@@ -38,7 +44,6 @@ from mailraft.node.search_index.cold_bodies import BodySource, ColdWindow
 from mailraft.node.search_index.database import IndexReader, IndexWriter
 from mailraft.node.search_index.extraction import TextExtractor
 from mailraft.node.search_index.lookup import IndexLookup
-from mailraft.node.search_index.pacing import IndexPacer
 from mailraft.node.search_index.shard_file import (
     IndexThreads,
     ShardFile,
@@ -100,11 +105,15 @@ class SearchIndex:
         *,
         enabled: bool,
         cold_reader: ColdReader,
+        budget: BackgroundBudget,
         leaders: copying.LeaderIndexClient | None = None,
     ) -> None:
         if enabled and not database.HAS_SQLITE:
             log.warning("the search index is off, because this Python has no sqlite3 module")
-        self.enabled, self.pacer = enabled and database.HAS_SQLITE, IndexPacer()
+        self.enabled = enabled and database.HAS_SQLITE
+        self._budget = budget
+        self._throttle = Throttle(budget)
+        self._has_backlog = False
         self._directory, self._store = data_dir / INDEX_DIRECTORY, store
         self._replicas, self._metrics = replicas, metrics
         self._threads, self._leaders = IndexThreads(), leaders
@@ -140,20 +149,28 @@ class SearchIndex:
         self._paused = paused
         self._wakeup.set()
 
-    async def run(self) -> None:
-        """Keep the index up to date until the task is cancelled."""
-        while True:
-            await self._wakeup.wait()
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "search index",
+            self._run_round,
+            interval_s=math.inf,
+            on_failure=OnFailure.RETRY,
+            wakeup=self._wakeup,
+        )
+
+    async def _run_round(self) -> bool:
+        """Do one update, and return whether more may be waiting."""
+        if not self._has_backlog:
             await asyncio.sleep(START_DELAY_S)
-            self.pacer.begin_backlog()
-            while True:
-                async with self._update_lock:
-                    self._wakeup.clear()
-                    if self._paused or await self._run_update(indexer.UPDATE_MESSAGES_MAX) is None:
-                        break
+            self._throttle.begin_backlog()
+        async with self._update_lock:
+            self._wakeup.clear()
+            added = None if self._paused else await self._run_update(indexer.UPDATE_MESSAGES_MAX)
+        self._has_backlog = added is not None
+        return self._has_backlog
 
     def close(self) -> None:
-        """Close all files. Call this after `run` has ended, and before the store is closed."""
+        """Close all files. Call this after the task has ended, and before the store is closed."""
         if self._collect_timer is not None:
             self._collect_timer.cancel()
         for shard in self._shards.values():
@@ -336,7 +353,7 @@ class SearchIndex:
                 prefix = effect.key[:-1]
                 if prefix not in shard.pending:
                     shard.changed.add(prefix)
-        self.pacer.note_activity()
+        self._budget.note_activity()
         if not effects:  # A snapshot may have been installed, or the replica may have stopped.
             assert shard.replica is not None
             self._needs_refresh |= shard.replica.stopped or shard.source != self._describe_source(
@@ -382,7 +399,7 @@ class SearchIndex:
             return await self._work(shard, 0 if self._is_low_on_space else messages_max)
         except _InterruptedError:
             shard.needs_scan = True
-        except asyncio.CancelledError:  # A cancelled `fill` leaves its task to `run`.
+        except asyncio.CancelledError:  # A cancelled `fill` leaves its work to the task.
             shard.needs_scan = True
             self._wakeup.set()
             raise
@@ -489,10 +506,11 @@ class SearchIndex:
                 if shard.file.deletions != deletions or replica is None or replica.stopped:
                     raise _InterruptedError
                 cpu_s = await asyncio.wrap_future(
-                    writer.submit(_run_step, work, finished, self.pacer)
+                    writer.submit(_run_step, work, finished, self._budget)
                 )
+                add_cpu(cpu_s)
                 if not self._fills:
-                    await self.pacer.pause(cpu_s + STEP_OVERHEAD_S)
+                    await self._throttle.pace_cpu(cpu_s + STEP_OVERHEAD_S)
         finally:
             if not finished:  # Its pinned view would otherwise keep the store from closing.
                 writer.submit(work.close)
@@ -550,13 +568,13 @@ def _erase_deleted_text(db: IndexWriter) -> Generator[None, None, None]:
 
 
 def _run_step(
-    work: Generator[None, None, _Result], finished: list[_Result], pacer: IndexPacer
+    work: Generator[None, None, _Result], finished: list[_Result], budget: BackgroundBudget
 ) -> float:
     """Advance a generator for one step, add its result to `finished`, and return the CPU time."""
     start_cpu_s, start_s = time.thread_time(), time.monotonic()
     try:
         next(work)
-        while time.monotonic() - start_s < (STEP_S if pacer.is_busy() else IDLE_STEP_S):
+        while time.monotonic() - start_s < (STEP_S if budget.is_busy() else IDLE_STEP_S):
             next(work)
     except StopIteration as stop:
         finished.append(stop.value)

@@ -7,15 +7,14 @@ starts only when the cluster's feature level guarantees that no node has the old
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
 
 from prometheus_client import Counter
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.throttle import Throttle
-from mailraft.node.common.timer import Sleep
 from mailraft.node.mailstore.maintenance import derivation
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.splits import ownership
@@ -37,8 +36,6 @@ STEP_DEADLINE_S = 10.0
 class Reparser:
     """Parses messages with outdated metadata again.
 
-    Each node runs one until it is cancelled.
-
     `replicas` returns the local replicas in which maintenance is currently allowed.
     """
 
@@ -52,10 +49,14 @@ class Reparser:
         self._node, self._replicas = node, replicas
         self._throttle, self._derived = throttle, derived
 
-    async def run(self, sleep: Sleep) -> None:
-        while True:
-            if not await self.run_once():
-                await sleep(PAUSE_S)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "reparsing",
+            self.run_once,
+            interval_s=PAUSE_S,
+            on_failure=OnFailure.RETRY,
+            first_delay_s=0,
+        )
 
     async def run_once(self) -> bool:
         """Process one batch in each shard that this node leads, and return whether more may
@@ -120,7 +121,7 @@ class Reparser:
                 replica.view, account_id, message.body.index, message.body.ordinal
             )
             raw = await blob_source.read_body(replica, blob_source.list_bodies(row)[0], call)
-            derived, _ = await asyncio.to_thread(resolve_derived, None, raw)
+            derived, _ = await run_in_thread(resolve_derived, None, raw)
         except (errors.ColdStorageUnavailableError, errors.UnavailableError, errors.TimedOutError):
             raise
         except Exception as error:  # noqa: BLE001 - no mail may stop the node, whatever is in it

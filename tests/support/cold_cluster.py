@@ -12,11 +12,10 @@ reject writes once their clock has been advanced by seven days.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
-from typing import Any
 
 from prometheus_client import CollectorRegistry
 
@@ -27,6 +26,7 @@ from mailraft.cluster.local import ports
 from mailraft.internal.v1 import cold_pb2
 from mailraft.node.cold.access import ColdOptions
 from mailraft.node.cold.shard import ColdShard
+from mailraft.node.common.background import BackgroundTask
 from mailraft.node.common.interfaces import WITNESS_BIT
 from mailraft.node.engine import keys
 from mailraft.node.engine.disk_space import DiskReserve
@@ -104,11 +104,9 @@ class ColdCluster:
             def _replicas_to_maintain(self) -> Iterable[Replica]:
                 return ()
 
-            def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
-                if name == "cold storage monitor":  # Its periodic requests would be counted.
-                    work.close()
-                else:
-                    super()._start_task(work, name)
+            def start_task(self, task: BackgroundTask) -> None:
+                if task.name != "cold storage monitor":  # Its periodic requests would be counted.
+                    super().start_task(task)
 
         self.registries[number] = CollectorRegistry()
         shared = ColdOptions(self.bucket.url, self.key_file, open_bucket=lambda: self.bucket)

@@ -22,6 +22,7 @@ from mailraft.node.common.interfaces import (
     Proposal,
     SaveHardState,
 )
+from mailraft.node.common.throttle import BackgroundBudget
 from mailraft.node.consensus import forcing
 from mailraft.node.engine import forks
 from mailraft.node.engine.store import NodeStore
@@ -160,7 +161,7 @@ class SplittingNodes(BackupNodeClient):
         )
         replicas = SimpleNamespace(get=lambda _: replica)
         runtime = SimpleNamespace(store=shards.engine, host=host, replicas=replicas)
-        self._service = BackupService(None, runtime, lambda: 0.0)
+        self._service = BackupService(None, runtime, BackgroundBudget())
 
     async def renew_store_token(self, _request):
         return {}

@@ -18,9 +18,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from mailraft.internal.v1.command_pb2 import NamePointer, UpdateNamePointers
+from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.common.throttle import Throttle
-from mailraft.node.common.timer import Sleep
 from mailraft.node.consensus.forcing import count_forced_recoveries, history_number
 from mailraft.node.mailstore.accounts.name_pointers import read_rounds
 from mailraft.node.replica.shard import Replica
@@ -89,21 +89,24 @@ class NamePointers:
             await self._store([build_pointer(name)], deadline_s)
         return number
 
-    async def run(self, sleep: Sleep) -> None:
-        """Run each required round while this node leads the first shard, until cancelled."""
-        while True:
-            await sleep(POLL_S)
-            first = self._node.cluster.shard_of_slot(0)
-            if any(
-                each.group == first
-                and each.leadership.leading
-                and read_rounds(each.view).completed_round < self.current_round
-                for each in self._node.replicas()
-            ):
-                try:
-                    await self.run_round()
-                except errors.MailraftError as error:
-                    log.warning("storing the pointers to existing names is postponed: %s", error)
+    def declare_task(self) -> BackgroundTask:
+        return BackgroundTask(
+            "name pointers", self._run_if_required, interval_s=POLL_S, on_failure=OnFailure.RETRY
+        )
+
+    async def _run_if_required(self) -> None:
+        """Run a round if the cluster requires one and this node leads the first shard."""
+        first = self._node.cluster.shard_of_slot(0)
+        if any(
+            each.group == first
+            and each.leadership.leading
+            and read_rounds(each.view).completed_round < self.current_round
+            for each in self._node.replicas()
+        ):
+            try:
+                await self.run_round()
+            except errors.MailraftError as error:
+                log.warning("storing the pointers to existing names is postponed: %s", error)
 
     async def run_round(self) -> None:
         """Store the pointers to all names, and then mark every shard as complete.

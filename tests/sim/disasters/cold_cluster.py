@@ -20,6 +20,7 @@ from mailraft.node.admin.packs import PackService
 from mailraft.node.cold.reader import ColdReader
 from mailraft.node.cold.settings import ColdSettings
 from mailraft.node.common.interfaces import Configuration, Entry
+from mailraft.node.common.throttle import BackgroundBudget
 from mailraft.node.repair.pack_scrub import PackScrub
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import now_s
@@ -124,7 +125,7 @@ class _NodeWithBucket(SimulatedNode):
         self.backup = BackupService(
             cast("Any", self.cluster),
             runtime,
-            lambda: 0.0,
+            BackgroundBudget(),
             self.cold.access,
             self.cold.run_in_thread,
         )

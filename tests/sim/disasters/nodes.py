@@ -23,6 +23,7 @@ from mailraft.node.common.interfaces import (
     SaveHardState,
     get_node_number,
 )
+from mailraft.node.common.throttle import BackgroundBudget
 from mailraft.node.consensus.messages import GroupStatus
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.engine.files import quarantine
@@ -87,7 +88,7 @@ class SimulatedNode:
         self.up = True
 
     def _create_backup_services(self, runtime: Any) -> None:
-        self.backup = BackupService(cast("Any", self.cluster), runtime, lambda: 0.0)
+        self.backup = BackupService(cast("Any", self.cluster), runtime, BackgroundBudget())
 
     def crash(self) -> None:
         """Simulate a power loss, which discards all unflushed writes."""

@@ -67,7 +67,7 @@ async def run_scenario(directory: Path, seed: int, rounds: int, counts: Counter)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(time_slicing, "READ_SHARE", 1)
                 patch.setattr(time_slicing, "READ_SLICE_S", 0.1)
-                patch.setattr(saver, "SCAN_SHARE", 1)
+                patch.setattr(saver, "ACCOUNTS_PER_S", 1_000_000)
                 for each in rng.sample(LOW_LIMITS, 7):
                     patch.setattr(*each)
                 server = nodes.running[rng.randint(1, 3)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import shutil
+from dataclasses import replace
 from unittest import mock
 
 from prometheus_client import CollectorRegistry
@@ -12,9 +13,13 @@ from tests.sim.disasters.clock import START_MS
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.node.common.background import (
+    BackgroundRunner,
+    OnFailure,
+)
 from mailraft.node.common.interfaces import LogBase, get_node_number
 from mailraft.node.common.metrics import NodeMetrics
-from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus import messages
 from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.host import RaftHost
@@ -67,7 +72,7 @@ class RunningNode:
         self.splitter = Splitter(
             self.cluster,
             self.runtime,
-            Throttle(float),
+            Throttle(BackgroundBudget()),
             stamp_ms=read_wall_ms,
             has_disk_space=lambda: True,
         )
@@ -87,8 +92,11 @@ class RunningNode:
             settle=lambda command: setattr(command, "step_messages", 12),
         )
         self._start(self.runtime.run(self._send, lambda each: self._start(self._transfer(each))))
-        for work in (self.splitter.run(), keeper.run(asyncio.sleep), self._follow_map()):
-            self._start(work)
+        runner = BackgroundRunner(METRICS.background, asyncio.sleep)
+        for task in (self.splitter.declare_task(), keeper.declare_task()):
+            # A retry would hide an error from the simulation.
+            self._start(runner.run(replace(task, on_failure=OnFailure.STOP_NODE)))
+        self._start(self._follow_map())
 
     @property
     def is_up(self):

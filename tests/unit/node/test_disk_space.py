@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
+from tests.support.background import start_task
 
 from mailraft.client import AsyncClient
 from mailraft.cluster.control.observed import TransferLeaderAction
@@ -151,7 +152,7 @@ async def test_garbage_is_collected_each_hour_and_at_once_on_a_full_disk(
         ratios.append(ratio)
         return len(ratios) < 3
 
-    working = asyncio.create_task(disk_space.collect_garbage(space, collect))
+    working = start_task(disk_space.declare_garbage_collection(space, collect))
     await wait_until(lambda: len(ratios) >= 3)
     await asyncio.sleep(0.1)
     assert ratios == [disk_space.GARBAGE_RATIO] * 3
@@ -172,7 +173,7 @@ async def test_a_collection_step_that_ran_out_of_space_is_retried(
         attempts.append(ratio)
         raise NoSpaceError("no space left")
 
-    working = asyncio.create_task(disk_space.collect_garbage(make_space(FULL), collect))
+    working = start_task(disk_space.declare_garbage_collection(make_space(FULL), collect))
     await wait_until(lambda: len(attempts) > 2)
     assert not working.done()
     working.cancel()

@@ -126,16 +126,6 @@ async def test_a_follower_proposes_nothing() -> None:
         assert not await round_task
 
 
-async def test_the_housekeeper_runs_until_it_is_cancelled() -> None:
-    """An idle housekeeper keeps running until it is cancelled."""
-    async with start_fake_node() as (node, _):
-        task = asyncio.create_task(make_housekeeper(node).run(asyncio.sleep))
-        await asyncio.sleep(0.05)
-        task.cancel()
-        await asyncio.wait([task])
-        assert task.cancelled()
-
-
 def target(mailbox_id: str) -> message_pb2.MailboxTarget:
     """Return the append target for a mailbox id."""
     return message_pb2.MailboxTarget(mailbox_id=mailbox_id)

@@ -21,6 +21,7 @@ from mailraft.node.common.interfaces import (
     GroupId,
     Put,
 )
+from mailraft.node.common.throttle import BackgroundBudget
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import FileDamagedError
 from mailraft.node.engine.files import scrub_files
@@ -60,7 +61,7 @@ class ScrubFixture:
             self.directory,
             self.store,
             bytes_per_s=bytes_per_s,
-            lag_ms=lambda: 0.0,
+            budget=BackgroundBudget(),
             file_damaged=self._file,
             replica_damaged=self._replica,
             stopped=lambda: self.stopped,

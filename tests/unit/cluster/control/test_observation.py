@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from tests.support.background import start_task
 
 from mailraft.cluster.control import controller as controller_module
 from mailraft.cluster.control.admin import AdminHandlers
@@ -111,7 +112,7 @@ async def test_a_caller_or_a_meta_command_wakes_an_idle_controller(
     meta = _FakeMetaGroup()
     meta.go.set()
     controller = _create_controller(meta)
-    running = asyncio.create_task(controller.run(asyncio.sleep))
+    running = start_task(controller.declare_task())
     try:
         await wait_until(lambda: controller._is_idle)
         ticks = controller._ticks
@@ -122,6 +123,7 @@ async def test_a_caller_or_a_meta_command_wakes_an_idle_controller(
     finally:
         running.cancel()
         await asyncio.wait([running])
+        await controller.close()
 
 
 async def test_the_status_of_an_idle_cluster_is_current(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -135,7 +137,7 @@ async def test_the_status_of_an_idle_cluster_is_current(monkeypatch: pytest.Monk
     handlers = AdminHandlers(cast(MetaGroup, meta), controller, cast(Any, None))
     request = admin_pb2.GetClusterStatusRequest()
     call = cast(Any, SimpleNamespace(deadline_s=time.monotonic() + 60))
-    running = asyncio.create_task(controller.run(asyncio.sleep))
+    running = start_task(controller.declare_task())
     try:
         await wait_until(lambda: controller._is_idle)
         controller.epoch = 7
@@ -147,6 +149,7 @@ async def test_the_status_of_an_idle_cluster_is_current(monkeypatch: pytest.Monk
     finally:
         running.cancel()
         await asyncio.wait([running])
+        await controller.close()
 
 
 async def test_observe_times_out() -> None:

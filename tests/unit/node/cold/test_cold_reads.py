@@ -16,7 +16,7 @@ from mailraft.client import AsyncClient, Client, Consistency, NewMessage, errors
 from mailraft.migrate.exports.exporter import Exporter, ExportFormat, open_target
 from mailraft.node.cold import reader
 from mailraft.node.cold.access import ColdOptions
-from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.search_index import cold_bodies
@@ -175,7 +175,7 @@ async def test_an_outage_postpones_work_and_skips_nothing(cluster, tmp_path, mon
     [first] = await cluster.mail.append("alice", [NEW])
     await cluster.move_all()
     node, count = cluster.node, Counter("derived", "Messages.", registry=CollectorRegistry())
-    reparser = reparse.Reparser(node, node.replicas, Throttle(lambda: 0.0), count)
+    reparser = reparse.Reparser(node, node.replicas, Throttle(BackgroundBudget()), count)
 
     async def export():
         target = open_target(tmp_path / "export", ExportFormat.MAILDIR)

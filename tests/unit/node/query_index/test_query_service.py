@@ -48,7 +48,7 @@ async def node(tmp_path, monkeypatch):
     """Yield a node whose account has the messages a, b and c, and counts as large."""
     monkeypatch.setattr(cache, "LARGE_ACCOUNT_MESSAGES", 2)
     monkeypatch.setattr(saver, "ROUND_INTERVAL_S", 3600)
-    monkeypatch.setattr(saver, "SCAN_SHARE", 1)
+    monkeypatch.setattr(saver, "ACCOUNTS_PER_S", 1_000_000)
     async with run_indexed_node(tmp_path) as node:
         node.ids = await node.append([make_mail(each) for each in "abc"])
         yield node

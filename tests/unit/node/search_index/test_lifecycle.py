@@ -203,7 +203,9 @@ import mailraft.cluster.control.member
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.search_index.manager import SearchIndex
 metrics = NodeMetrics(CollectorRegistry())
-index = SearchIndex(pathlib.Path(sys.argv[1]), None, list, metrics, enabled=True, cold_reader=None)
+index = SearchIndex(
+    pathlib.Path(sys.argv[1]), None, list, metrics, enabled=True, cold_reader=None, budget=None
+)
 print(index.enabled)
 """
 

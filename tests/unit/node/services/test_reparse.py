@@ -8,7 +8,7 @@ from tests.unit.node.services.test_node import ALICE, BOB, FakeNode, delivery, s
 
 from mailraft.internal.v1 import record_pb2, split_pb2
 from mailraft.node.common.interfaces import Delete, Put
-from mailraft.node.common.throttle import Throttle
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.maintenance import derivation
@@ -54,7 +54,7 @@ class ReparseHarness:
 
     def leader(self) -> Reparser:
         """Return a new reparsing task, as a newly elected leader would start it."""
-        return Reparser(self._node, self._node.replicas, Throttle(lambda: 0.0), self.count)
+        return Reparser(self._node, self._node.replicas, Throttle(BackgroundBudget()), self.count)
 
     def messages(self) -> int:
         """Return the total number of messages that were reparsed."""
