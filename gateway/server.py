@@ -259,7 +259,11 @@ class Gateway:
             sessions=self._sessions,
             sieve_limits=self._filtering.limits,
         )
-        maps = SocketmapServer(addresses, partial(list_delegated_senders, self._client))
+        list_delegates = partial(list_delegated_senders, self._client)
+        maps = SocketmapServer(addresses, list_delegates)
+        self._outbox.sender_check.find_senders = partial(
+            addresses.find_senders, list_delegates=list_delegates
+        )
         listeners: Mapping[str, tuple[str, ConnectionHandler]] = {
             "imaps": (self._imap.tls_address, imap.serve),
             "imap": (self._imap.address, imap.serve),

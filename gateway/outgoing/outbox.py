@@ -15,6 +15,7 @@ from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExte
 from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.outgoing.fields import format_field, remove_controls
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
+from mailraft.gateway.outgoing.sender_check import SenderCheck
 from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import (
@@ -56,6 +57,7 @@ class Outbox:
     ) -> None:
         self.queue, self.policy = queue, policy
         self.on_failure: FailureListener | None = None
+        self.sender_check = SenderCheck()
         self._spools, self._relay = spools, relay
         if relay is not None:
             queue.register(KIND, self, queue_policy)
@@ -117,6 +119,7 @@ class Outbox:
             attributes["smtputf8"] = "yes"
         if return_path is not None:
             attributes["return_path"] = return_path
+        await self.sender_check.sign(attributes, payload)
         return await self.queue.prepare(
             account_id, incarnation, KIND, attributes, payload, may_inline=may_inline
         )
@@ -128,17 +131,21 @@ class Outbox:
 
     async def handle(self, claim: Claim) -> Completion:
         """Submit a queued message to the relay."""
-        if "recipients" in claim.entry.attributes:
-            return await self._submit_to_each(claim)
-        return Completion(await self._submit(claim, claim.entry.attributes["recipient"]))
+        attributes = claim.entry.attributes
+        is_trusted = self.sender_check.is_trusted(attributes)
+        if not is_trusted:
+            await self.sender_check.check_envelope(claim)
+        if "recipients" in attributes:
+            return await self._submit_to_each(claim, is_trusted=is_trusted)
+        return Completion(await self._submit(claim, attributes["recipient"], is_trusted=is_trusted))
 
-    async def _submit_to_each(self, claim: Claim) -> Completion:
+    async def _submit_to_each(self, claim: Claim, *, is_trusted: bool) -> Completion:
         """Submit a shared entry to its remaining recipients, and store the progress after each."""
         attributes, deferral, reply = claim.entry.attributes, None, ""
         for recipient in list_recipients(claim.entry):
             remaining = [each for each in list_recipients(claim.entry) if each != recipient]
             try:
-                reply = await self._submit(claim, recipient)
+                reply = await self._submit(claim, recipient, is_trusted=is_trusted)
             except ServiceDownError:
                 raise
             except TemporaryError as error:
@@ -155,7 +162,7 @@ class Outbox:
             raise PermanentError("the relay has refused some recipients")
         return Completion(reply)
 
-    async def _submit(self, claim: Claim, recipient: str) -> str:
+    async def _submit(self, claim: Claim, recipient: str, *, is_trusted: bool) -> str:
         assert self._relay is not None
         attributes = claim.entry.attributes
         envelope = SmtpEnvelope(
@@ -165,7 +172,7 @@ class Outbox:
             is_8bit="8bit" in attributes,
             needs_smtputf8="smtputf8" in attributes or not recipient.isascii(),
         )
-        async with aclosing(claim.read_chunks()) as chunks:
+        async with aclosing(self.sender_check.read_chunks(claim, is_trusted=is_trusted)) as chunks:
             return await self._relay.submit(self.policy.hostname, envelope, chunks, claim.check)
 
     async def abandon(self, claim: Claim, reason: str) -> str:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from mailraft.v1 import batch_pb2, delivery_pb2, document_pb2, login_pb2
-from mailraft.wire import errors, limits, method_policies, principals, rights
+from mailraft.wire import errors, limits, method_policies, principals, queued_mail, rights
 
 URI_PREFIX = "mailraft:accounts/"
 PATTERNS_MAX = 64
@@ -144,15 +144,15 @@ def _check(method: str, request: Any, accounts: AccountScope) -> None:
     if account_id is not None and not isinstance(request, login_pb2.LookUpNameRequest):
         accounts.check_request(request)
         if accounts.is_limited:
-            _refuse_pending_moves(request)
+            _restrict_queue_entries(request)
     elif method not in _ACCOUNT_INDEPENDENT_PATHS and not method.startswith("/grpc."):
         raise errors.AccountNotAllowedError(
             f"{method} covers all accounts, but the certificate is limited to some accounts"
         )
 
 
-def _refuse_pending_moves(request: Any) -> None:
-    """Refuse the queue entries for which a gateway would expunge mail in another account."""
+def _restrict_queue_entries(request: Any) -> None:
+    """Refuse or mark the queue entries through which a gateway could act for another account."""
     is_write = isinstance(request, document_pb2.WriteDocumentsRequest)
     changes = request.changes if is_write else getattr(request, "document_changes", ())
     if any(each.name.startswith(rights.MOVE_PREFIX) for each in changes):
@@ -160,6 +160,8 @@ def _refuse_pending_moves(request: Any) -> None:
             f"the documents in {rights.MOVE_PREFIX} affect other accounts, but the certificate is "
             "limited to some accounts"
         )
+    for each in changes:
+        queued_mail.mark_restricted(each)
 
 
 def _filter_deliveries(

@@ -1,4 +1,4 @@
-"""A limited certificate cannot make a gateway expunge mail in another account."""
+"""A limited certificate cannot make a gateway act for another account."""
 
 from __future__ import annotations
 
@@ -29,3 +29,28 @@ def test_only_an_unlimited_caller_records_a_move(kind, field):
     if kind is AppendMessagesRequest:  # A batch cannot contain WriteDocuments.
         batch = ExecuteRequest(items=[{"append_messages": move}])
         assert filter_request("", batch, TEAM).denied_count == 1
+
+
+def test_outgoing_mail_is_marked_in_a_batch():
+    """The mark is also added to the documents that accompany an append."""
+    change = {"name": "queue/smtp/1", "put": {"content": b'{"attributes": {}}'}}
+    append = AppendMessagesRequest(account_id="team", document_changes=[change])
+    [item] = filter_request(
+        "", ExecuteRequest(items=[{"append_messages": append}]), TEAM
+    ).request.items
+    [marked] = item.append_messages.document_changes
+    assert marked.put.content == b'{"attributes":{"restricted":"yes"}}'
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"name": "queue/smtp/1", "put": {"content": b"[]"}},
+        {"name": "queue/smtp/1/0", "put": {"due_time_ms": 1}},
+        {"name": "queue/smtp/1/0", "update": {"due_time_ms": 1}},
+    ],
+)
+def test_an_entry_that_cannot_be_marked_is_refused(change):
+    """No document of a limited caller becomes due without the mark."""
+    with pytest.raises(errors.AccountNotAllowedError):
+        filter_request("", WriteDocumentsRequest(account_id="team", changes=[change]), TEAM)

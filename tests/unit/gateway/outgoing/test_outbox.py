@@ -22,6 +22,8 @@ from mailraft.gateway.queue import runner
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import QueuePolicy
 from mailraft.gateway.queue.service import PreparedEntry, WorkQueue
+from mailraft.v1.document_pb2 import WriteDocumentsRequest
+from mailraft.wire.server.account_scope import AccountScope, filter_request
 from scripted_relay import ScriptedRelay, run_relay, wait_until
 
 FAST = QueuePolicy(
@@ -384,3 +386,61 @@ async def test_a_restricted_certificate_is_reported(
     assert caplog.text.count("its certificate is restricted") == 1
     name = "mailraft_gateway_queue_poll_failed"
     assert site.registry.get_sample_value(name, {"kind": "smtp"}) == 1
+
+
+async def enqueue_restricted(site: Site, composer: Outbox, mail: OutgoingMail) -> None:
+    """Commit an entry as the server passes it on for a restricted certificate."""
+    prepared = await composer.prepare("alice", site.incarnation, mail)
+    puts = [{"name": each.name, "put": {"content": each.content}} for each in prepared.changes]
+    request = WriteDocumentsRequest(account_id="alice", changes=puts)
+    filtered = filter_request("", request, AccountScope(("alice",))).request
+    pairs = zip(prepared.changes, filtered.changes, strict=True)
+    changes = [replace(old, content=new.put.content) for old, new in pairs]
+    await site.client.write_documents("alice", changes)
+
+
+@pytest.mark.parametrize(
+    ("action", "sender", "content", "is_sent"),
+    [
+        ("notify", "alice@x.org", b"From: Alice <alice@x.org>\r\n\r\n", True),
+        ("vacation", "", b"From: alice@x.org\r\n\r\n", True),
+        ("redirect", "alice@x.org", b"From: bob@x.org\r\n\r\n", True),
+        ("redirect", "bob@x.org", b"From: alice@x.org\r\n\r\n", False),
+        ("redirect", "", b"From: bob@x.org\r\n\r\n", False),
+        ("notify", "alice@x.org", b"From: bob@x.org\r\n\r\n", False),
+        ("notify", "", b"From: alice@x.org,\r\n bob@x.org\r\n\r\n", False),
+        ("notify", "", b"From: alice@x.org\r\nA: b\rFrom: bob@x.org\r\n\r\n", False),
+        ("notify", "", b"From: alice@x.org\r\n", False),
+        ("notify", "", b"Subject: no author\r\n\r\n", False),
+    ],
+)
+async def test_a_restricted_caller_sends_only_as_its_account(
+    site, action, sender, content, is_sent
+):
+    """Another gateway checks the envelope and the header of the entry."""
+
+    async def find_senders(address):
+        return [address.partition("@")[0]]
+
+    mail = replace(REDIRECT, action=action, sender=sender, content=content)
+    await enqueue_restricted(site, site.add_gateway(), mail)
+    site.start_gateway().sender_check.find_senders = find_senders
+    await wait_until(site.is_empty)
+    assert site.relay.messages == ([content] if is_sent else [])
+
+
+async def test_a_restricted_gateway_sends_its_own_redirects(site: Site) -> None:
+    """The gateway that has composed an entry keeps the original sender."""
+    await enqueue_restricted(site, site.start_gateway(), REDIRECT)
+    await wait_until(site.is_empty)
+    assert site.relay.messages == [HEADER]
+
+
+async def test_a_replaced_chunk_is_not_sent(site: Site) -> None:
+    """The envelope of a trusted entry cannot be used for another message."""
+    prepared = await site.enqueue()
+    forged = PutDocument(prepared.ref.get_chunk_name(0), HEADER.upper())
+    await site.client.write_documents("alice", [forged])
+    site.start_gateway()
+    await wait_until(site.is_empty)
+    assert site.relay.messages == []
