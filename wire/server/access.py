@@ -298,9 +298,8 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
     audited = _select_calls(calls, _ALWAYS_AUDITED)
     if caller.role is Role.OPERATOR:
         audited += sorted(set(_select_calls(calls, _AUDITED_FOR_OPERATORS)))
-    elif caller.role is Role.GATEWAY and (creations := _select_calls(calls, (_CREATE_ACCOUNT,))):
+    elif caller.role is Role.GATEWAY and _select_calls(calls, (_CREATE_ACCOUNT,)):
         _require_default_accounts(request)
-        audited += creations
     return audited
 
 

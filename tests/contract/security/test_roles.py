@@ -311,6 +311,21 @@ async def test_account_management_is_denied_or_audited(
                 assert (line["outcome"], line["caller"].partition("/")[2]) == (outcome, name)
 
 
+@pytest.mark.parametrize("name", ["gateway", "client", "admin"])
+async def test_the_creation_of_an_account_is_audited(ports: ServingPorts, name: str) -> None:
+    """Each caller's CreateAccount has exactly one record."""
+    path = "/mailraft.v1.AccountService/CreateAccount"
+    item = batch_pb2.BatchItem(create_account={"account_id": "new"})
+    request = item.create_account.SerializeToString()
+    for port, address in ports.addresses.items():
+        (ports.directory / f"{port}.audit.jsonl").touch()
+        before = len(ports.read_audit_log(port))
+        async with open_channel(address, Credentials(ports.certs, name)) as channel:
+            await probe_rpc(channel, path, request=request, within_s=DENIAL_TIMEOUT_S)
+        [line] = ports.read_audit_log(port)[before:]
+        assert (line["outcome"], line["account"]) == ("allowed", "new")
+
+
 async def test_audit_entries_name_their_account(ports: ServingPorts) -> None:
     """Every audited call names its account, also an operator's call and each item of a batch."""
     login = "/mailraft.v1.LoginService"
