@@ -421,8 +421,9 @@ async def _wait_for_stop_or_failure(
 
 async def _stop(server: ManagedServer, settings: ProcessSettings) -> bool:
     log.info("stopping")
+    drain_s = settings.drain_s if isinstance(settings, RouterSettings) else 0.0
     try:
-        async with asyncio.timeout(settings.stop_grace_s + STOP_MARGIN_S):
+        async with asyncio.timeout(drain_s + settings.stop_grace_s + STOP_MARGIN_S):
             await server.stop(settings.stop_grace_s)
     except TimeoutError:
         log.warning("shutdown timed out")

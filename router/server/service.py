@@ -20,6 +20,7 @@ from mailraft.router.aio.follow import follow_cluster_map
 from mailraft.router.aio.nodes import Refresh
 from mailraft.router.core.methods import SERVICES
 from mailraft.router.server.handlers import make_handlers
+from mailraft.router.server.readiness import NodeContact
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials
 from mailraft.wire.server import tunnel
@@ -56,13 +57,12 @@ class RouterServer:
         self._server = server
         self._health, self._stopping = servicer, stopping
         self._following = asyncio.create_task(follow_cluster_map(dispatcher.nodes))
+        self._contact = NodeContact(dispatcher.nodes)
+        self._probing = asyncio.create_task(self._contact.run())
 
     def checks(self) -> Mapping[str, str]:
         """Return the readiness checks by name, each with its failure message or "" if it passes."""
-        balancer = self.dispatcher.nodes.balancer
-        endpoints = balancer.table.topology.cluster_endpoints
-        all_suspect = all(balancer.loads.is_suspect(endpoint.address) for endpoint in endpoints)
-        return {"serving": "", "nodes": "no node responds" if endpoints and all_suspect else ""}
+        return {"serving": "", "nodes": "" if self._contact.is_established else "no node responds"}
 
     async def wait(self) -> None:
         """Wait until the router has stopped."""
@@ -79,7 +79,8 @@ class RouterServer:
         await asyncio.sleep(drain_s)
         self._stopping.set()
         self._following.cancel()
-        await asyncio.wait([self._following])
+        self._probing.cancel()
+        await asyncio.wait([self._following, self._probing])
         await self._server.stop(grace_s)
         await self.dispatcher.close()
 

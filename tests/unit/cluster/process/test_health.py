@@ -112,15 +112,18 @@ async def test_a_disk_that_hangs(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPa
         await wait_until(lambda: "disk" not in get_failing_checks(nodes, leader))
 
 
-async def test_a_router_is_ready_unless_no_node_responds(nodes: ThreeNodes) -> None:
-    """A router is ready unless it knows that no node responds."""
+async def test_a_router_is_ready_only_while_a_node_responds(nodes: ThreeNodes, monkeypatch) -> None:
+    """A router without calls notices that its nodes have stopped, and that one has returned."""
+    monkeypatch.setattr("mailraft.router.server.readiness.INTERVAL_S", 0.05)
     router = await service.serve(nodes.map, Insecure(), "127.0.0.1:0")
     try:
-        assert router.checks() == {"serving": "", "nodes": ""}
-        balancer = router.dispatcher.nodes.balancer
-        for endpoint in balancer.table.topology.cluster_endpoints:
-            balancer.loads.mark_suspect(endpoint.address)
         assert router.checks()["nodes"] == "no node responds"
+        await wait_until(lambda: router.checks() == {"serving": "", "nodes": ""})
+        for number in (1, 2, 3):
+            await nodes.stop(number)
+        await wait_until(lambda: router.checks()["nodes"] == "no node responds")
+        await nodes.start(2)
+        await wait_until(lambda: not router.checks()["nodes"])
     finally:
         await router.stop(drain_s=0, grace_s=0.1)
 

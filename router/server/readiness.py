@@ -1,0 +1,47 @@
+"""Checks whether any node responds to a router, even while the router has no calls."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+
+from mailraft.router.aio.nodes import AsyncClusterView
+from mailraft.router.core.methods import METHODS
+from mailraft.v1 import cluster_pb2
+from mailraft.wire import errors
+
+INTERVAL_S = 2.0
+RETRY_S = 0.2
+TIMEOUT_S = 2.0
+_GET_MAP = METHODS["/mailraft.v1.ClusterService/GetClusterMap"]
+
+
+class NodeContact:
+    """The result of the router's latest attempt to reach a node of its cluster."""
+
+    def __init__(self, nodes: AsyncClusterView) -> None:
+        self._nodes = nodes
+        self.is_established = False
+
+    async def run(self) -> None:
+        """Ask one node periodically, and all nodes if that one fails, until cancelled."""
+        while True:
+            addresses = [each.address for each in self._nodes.table.topology.cluster_endpoints]
+            if not (self.is_established and await self._ask(random.choice(addresses))):
+                results = await asyncio.gather(*map(self._ask, addresses))
+                self.is_established = any(results)
+            await asyncio.sleep(INTERVAL_S if self.is_established else RETRY_S)
+
+    async def _ask(self, address: str) -> bool:
+        table = self._nodes.table
+        request = cluster_pb2.GetClusterMapRequest(known_epoch=table.epoch)
+        try:
+            node = self._nodes.pool.get_connection(address)
+            response = await node.unary(_GET_MAP, request, TIMEOUT_S, ())
+        except errors.MailraftError:
+            return False
+        assert isinstance(response, cluster_pb2.GetClusterMapResponse)
+        if response.map.cluster_id != table.topology.cluster_id:
+            return False
+        self.is_established = True  # Readiness need not wait for another node that hangs.
+        return True
