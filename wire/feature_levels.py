@@ -100,6 +100,8 @@ EXPIRY = 5
 WEB_SESSIONS = 5
 # The weight of a node can be changed.
 NODE_WEIGHTS = 6
+# On a full disk, bodies have a short grace period, and a shortened undelete window is retroactive.
+EARLY_PURGE = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -127,6 +129,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.GrantSummaryRecord": SHARING,
         "mailraft.internal.v1.UploadRecord.uploader": SHARING,
         "mailraft.internal.v1.UpdateAccount.end_web_sessions": WEB_SESSIONS,
+        "mailraft.internal.v1.Command.purge_expunged": EARLY_PURGE,
+        "mailraft.internal.v1.CollectBodies.short_grace": EARLY_PURGE,
         "mailraft.internal.v1.Command.expire_messages": EXPIRY,
         "mailraft.internal.v1.DoChore.keep_recoverable": EXPIRY,
         "mailraft.internal.v1.UpdateMailbox.record_role_change": EXPIRY,
@@ -245,6 +249,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
     {
         "mailraft.internal.v1.Hello.feature_level": "older nodes ignore it",
         "mailraft.internal.v1.Hello.from_address": "older nodes ignore it",
+        "mailraft.internal.v1.ErasureRecord": "it is local, and older nodes ignore its key",
+        "mailraft.internal.v1.ArchivePositionsRecord": "older nodes ignore its local key",
         "mailraft.internal.v1.AppendReply.batching": "older nodes send the commit index promptly",
         "mailraft.internal.v1.AppendReply.apply_backlog": "older nodes choose a target without it",
         "mailraft.internal.v1.Heartbeat.agreed_ms": "older nodes use their own clock",

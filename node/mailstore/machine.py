@@ -25,6 +25,7 @@ from mailraft.node.mailstore.maintenance import derivation, expiry, run_task
 from mailraft.node.mailstore.messages import (
     blobs,
     delivery,
+    early_purge,
     expunge,
     keywords,
     moves,
@@ -257,6 +258,7 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "upload_part": uploads.add_part,
     "drop_upload": uploads.drop,
     "collect_bodies": blobs.collect,
+    "purge_expunged": early_purge.purge,
     "derive_again": derivation.replace,
     "record_login": logins.record_login,
     "split": splits.apply,

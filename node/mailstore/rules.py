@@ -63,6 +63,7 @@ CHANGES_KEPT_MS = 31 * 24 * 3600 * 1000
 # The minimum interval between two trims of an account's history.
 TRIM_INTERVAL_MS = 24 * 3600 * 1000
 BODY_GRACE_MS = 3600 * 1000
+BODY_SHORT_GRACE_MS = 60 * 1000  # This applies while a disk is full.
 UID_PAIRS_PER_COMMAND_MAX = 1_000
 
 UPLOAD_MAX_BYTES = 50 * 1024 * 1024

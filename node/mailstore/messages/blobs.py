@@ -13,10 +13,12 @@ released together with the blob.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
 from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
@@ -210,13 +212,31 @@ def free_unreferenced(context: CommandContext) -> None:
             context.txn.put(keys.free_body(due_ms, context.entry_index, ordinal), b"")
 
 
-def collect(context: CommandContext, _command: command_pb2.Command) -> command_pb2.Reply:
+def scan_collectable(view: View, now_ms: int, *, short_grace: bool) -> Iterator[bytes]:
+    """Yield the free_body keys that the next CollectBodies command handles, and one more."""
+    last_ms = now_ms
+    if short_grace:
+        last_ms += max(0, rules.BODY_GRACE_MS - rules.BODY_SHORT_GRACE_MS)
+    rows = view.scan(keys.free_body(0), keys.free_body(last_ms + 1))
+    for key, _ in islice(rows, rules.MESSAGES_PER_COMMAND_MAX + 1):
+        due_ms, index, ordinal = keys.parse_free_body(key)
+        # The time of a completed upload is its expiry, which was promised to the client.
+        if due_ms <= now_ms or not _is_upload(view, index, ordinal):
+            yield key
+
+
+def _is_upload(view: View, index: int, ordinal: int) -> bool:
+    stored = view.get(keys.blob(index, ordinal))
+    return bool(record_pb2.BlobRecord.FromString(stored or b"").upload_id)
+
+
+def collect(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
     """Delete about 1,000 unreferenced bodies whose grace period has ended.
 
     A blob is always deleted together with all its parts.
     """
-    rows = context.txn.scan(keys.free_body(0), keys.free_body(context.now_ms + 1))
-    free_keys = [key for key, _ in islice(rows, rules.MESSAGES_PER_COMMAND_MAX + 1)]
+    short_grace = command.collect_bodies.short_grace
+    free_keys = list(scan_collectable(context.txn, context.now_ms, short_grace=short_grace))
     count, more = 0, False
     has_cold_bodies = context.txn.get(keys.COLD_SHARD) is not None
     for key in free_keys:

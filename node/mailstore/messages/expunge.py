@@ -155,6 +155,12 @@ def _release_references(account: AccountChange, message: record_pb2.MessageRecor
     blobs.release(account.txn, account.prefix, message.body, account.context.now_ms)
 
 
+def purge(account: AccountChange, row: record_pb2.ExpungedRecord) -> None:
+    """Permanently remove an expunged message."""
+    delete_expunged_rows(account, row)
+    _release_references(account, row.message)
+
+
 def purge_expired(account: AccountChange, due_ms: int) -> bool:
     """Purge one batch of expunged messages whose undelete window has ended.
 
@@ -167,8 +173,7 @@ def purge_expired(account: AccountChange, due_ms: int) -> bool:
             return True
         row = read_expunged_row(account.txn, account.prefix, keys.parse_message_number(key))
         assert row is not None, "an expiry row refers to a missing expunged message"
-        delete_expunged_rows(account, row)
-        _release_references(account, row.message)
+        purge(account, row)
     return False
 
 

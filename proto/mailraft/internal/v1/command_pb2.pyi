@@ -146,6 +146,7 @@ class Command(_message.Message):
     DELETE_ACCOUNT_FIELD_NUMBER: _builtins.int
     DO_CHORE_FIELD_NUMBER: _builtins.int
     COLLECT_BODIES_FIELD_NUMBER: _builtins.int
+    PURGE_EXPUNGED_FIELD_NUMBER: _builtins.int
     BEGIN_UPLOAD_FIELD_NUMBER: _builtins.int
     UPLOAD_PART_FIELD_NUMBER: _builtins.int
     DROP_UPLOAD_FIELD_NUMBER: _builtins.int
@@ -232,6 +233,8 @@ class Command(_message.Message):
     @_builtins.property
     def collect_bodies(self) -> Global___CollectBodies: ...
     @_builtins.property
+    def purge_expunged(self) -> Global___PurgeExpunged: ...
+    @_builtins.property
     def begin_upload(self) -> Global___BeginUpload: ...
     @_builtins.property
     def upload_part(self) -> Global___UploadPart: ...
@@ -288,6 +291,7 @@ class Command(_message.Message):
         delete_account: Global___DeleteAccount | None = ...,
         do_chore: Global___DoChore | None = ...,
         collect_bodies: Global___CollectBodies | None = ...,
+        purge_expunged: Global___PurgeExpunged | None = ...,
         begin_upload: Global___BeginUpload | None = ...,
         upload_part: Global___UploadPart | None = ...,
         drop_upload: Global___DropUpload | None = ...,
@@ -303,11 +307,11 @@ class Command(_message.Message):
         set_rights: Global___SetRights | None = ...,
         expire_messages: Global___ExpireMessages | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "undelete_messages", b"undelete_messages", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "append", b"append", "begin_upload", b"begin_upload", "body_base", b"body_base", "body_count", b"body_count", "cold", b"cold", "collect_bodies", b"collect_bodies", "copy_messages", b"copy_messages", "create_account", b"create_account", "create_mailbox", b"create_mailbox", "delete_account", b"delete_account", "delete_mailbox", b"delete_mailbox", "deliver", b"deliver", "derive_again", b"derive_again", "do_chore", b"do_chore", "drop_upload", b"drop_upload", "expire_messages", b"expire_messages", "expunge_messages", b"expunge_messages", "fingerprint", b"fingerprint", "grantee_ids", b"grantee_ids", "incarnation", b"incarnation", "modify_keywords", b"modify_keywords", "move_messages", b"move_messages", "purge_expunged", b"purge_expunged", "read_barrier", b"read_barrier", "record_login", b"record_login", "request_id", b"request_id", "reset_request_count", b"reset_request_count", "set_alias", b"set_alias", "set_password", b"set_password", "set_rights", b"set_rights", "split", b"split", "step_messages", b"step_messages", "time_ms", b"time_ms", "undelete_messages", b"undelete_messages", "undelete_window_ms", b"undelete_window_ms", "update_account", b"update_account", "update_mailbox", b"update_mailbox", "update_memberships", b"update_memberships", "update_name_pointers", b"update_name_pointers", "upload_part", b"upload_part", "write_documents", b"write_documents"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights", "expire_messages"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["create_account", "update_account", "create_mailbox", "deliver", "append", "read_barrier", "modify_keywords", "update_memberships", "move_messages", "copy_messages", "expunge_messages", "undelete_messages", "update_mailbox", "delete_mailbox", "delete_account", "do_chore", "collect_bodies", "purge_expunged", "begin_upload", "upload_part", "drop_upload", "set_password", "set_alias", "derive_again", "write_documents", "record_login", "split", "cold", "reset_request_count", "update_name_pointers", "set_rights", "expire_messages"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -1793,16 +1797,48 @@ class CollectBodies(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    SHORT_GRACE_FIELD_NUMBER: _builtins.int
+    short_grace: _builtins.bool
+    """If true, the grace period is one minute instead of one hour, because a disk is full."""
     def __init__(
         self,
+        *,
+        short_grace: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["short_grace", b"short_grace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CollectBodies: _TypeAlias = CollectBodies  # noqa: Y015
+
+@_typing.final
+class PurgeExpunged(_message.Message):
+    """Permanently removes expunged messages whose undelete window, as it is configured now, has ended.
+    Other messages in the list are skipped. The reply is a ChoreOutcome.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        messages: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "messages", b"messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeExpunged: _TypeAlias = PurgeExpunged  # noqa: Y015
 
 @_typing.final
 class DeriveAgain(_message.Message):

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.internal.v1 import erasure_pb2 as _erasure_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -181,12 +182,17 @@ class ReplicaDigests(_message.Message):
     REPLICA_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
+    ARCHIVE_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     replica: _builtins.int
     diverged: _builtins.bool
     """True if the replica's state diverged from the majority and the replica is quarantined."""
     @_builtins.property
     def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateDigest]: ...
+    @_builtins.property
+    def archive(self) -> _erasure_pb2.ArchivePosition:
+        """Present if the backup service has read the log from this replica."""
+
     def __init__(
         self,
         *,
@@ -194,10 +200,11 @@ class ReplicaDigests(_message.Message):
         replica: _builtins.int = ...,
         diverged: _builtins.bool = ...,
         digests: _abc.Iterable[Global___StateDigest] | None = ...,
+        archive: _erasure_pb2.ArchivePosition | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "diverged", b"diverged", "group", b"group", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "digests", b"digests", "diverged", b"diverged", "group", b"group", "replica", b"replica"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
