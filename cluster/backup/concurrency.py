@@ -23,6 +23,11 @@ async def call_store(store: BackupStore, function: Callable[..., T], *arguments:
     """Call a function that uses the store, in a thread if the store is remote."""
     if not store.is_remote:
         return function(*arguments)
+    return await call_in_thread(function, *arguments)
+
+
+async def call_in_thread(function: Callable[..., T], *arguments: object) -> T:
+    """Call a function in a thread, and wait for its end even if the caller is cancelled."""
     call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
     try:
         return await asyncio.shield(call)

@@ -2,39 +2,51 @@
 
 During a split, the backup has each account once, in the shard that owned it when it was read. The
 new shard reuses the bodies that were backed up for its parent.
+
+Every chunk that a backup reuses is read from the store first. The rows of a missing or damaged one
+are read from the cluster again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import logging
 import secrets
-import time
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.metadata import version
 
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from mailraft.cluster.backup.concurrency import call_store, enter_store
-from mailraft.cluster.backup.format.chunks import ShardWriter
-from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.concurrency import call_in_thread, call_store, enter_store
+from mailraft.cluster.backup.format.archive import (
+    LogArchive,
+    encode_head,
+    format_head_copy_name,
+    read_head_file,
+)
+from mailraft.cluster.backup.format.catalog import record_backups
+from mailraft.cluster.backup.format.chunks import ShardWriter, find_damage
+from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import (
+    BackupChunk,
     BackupManifest,
     ShardBackup,
     compute_tag,
     find_reusable_shard,
     format_backups_prefix,
+    format_head_name,
     list_intact_backups,
 )
-from mailraft.cluster.backup.format.store import BackupReservation, BackupStore
+from mailraft.cluster.backup.format.store import BackupReservation, BackupStore, NotStoredError
 from mailraft.cluster.backup.layout import BackupLayout
 from mailraft.cluster.backup.node_client import BackupNodeClient
-from mailraft.cluster.backup.ownership import StoreOwnership
+from mailraft.cluster.backup.ownership import StoreOwnership, StoreSharedError
 from mailraft.cluster.backup.renames import RenameCheck, ShardDeletions
 from mailraft.cluster.backup.shard_map import iter_ancestors
 from mailraft.common.concurrency import run_concurrently
@@ -43,11 +55,15 @@ from mailraft.node.engine.snapshot import STATE_FAMILY
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire import errors
 
+log = logging.getLogger(__name__)
+
 ATTEMPTS, RETRY_DELAY_S = 5, 1.0
 # The number of shards that are read concurrently, from different nodes.
 CONCURRENT = 8
+CONCURRENT_CHECKS = 4
 # A shard is read at most this often because accounts are being renamed.
 PASSES_MAX = 4
+_ID_FORMAT = "b-%Y%m%d-%H%M%S"
 
 ProgressCallback = Callable[[int], None]
 
@@ -69,7 +85,7 @@ async def create(
     The manifest is written last, because its existence marks the backup as complete. With `full`,
     the bodies of the previous backup are not reused. `bytes_per_s` limits the read rate per node,
     and `on_progress` is called with the number of bytes read. `locked` means that the caller
-    already holds the store's lock. With `skip_lost`, the bodies of lost packs are omitted.
+    already holds the store's lock. With `skip_lost`, bodies that the cluster has lost are omitted.
     `is_log_archived` means that a restore can bring all shards to the same point in time.
 
     Raises StoreBusyError, StoreSharedError, DamagedBackupError, or MailraftError if a shard cannot
@@ -79,12 +95,14 @@ async def create(
         if not locked:
             await stack.enter_async_context(enter_store(store, store.lock()))
         await nodes.refresh_map()
-        await StoreOwnership(nodes, store).confirm()
+        ownership = StoreOwnership(nodes, store)
+        await ownership.confirm()
         cluster_id = nodes.map.cluster_id
         earlier, damaged = await call_store(store, list_intact_backups, store, cluster_id)
         parent = None if full else await call_store(store, find_parent, store, earlier, damaged)
-        began_ms = time.time_ns() // 1_000_000
-        backup_id = generate_backup_id(began_ms)
+        began_ms = ownership.clock.now_ms()
+        last_name = max([*damaged, *(each.name for each in earlier)], default="")
+        backup_id = generate_backup_id(began_ms, last_name.rpartition("/")[2])
         name = format_backups_prefix(cluster_id) + backup_id
         # A full backup reserves the newest one too, because that keeps the log which follows it.
         reservation = BackupReservation(name, compute_tag(earlier[-1].name if earlier else ""))
@@ -92,31 +110,27 @@ async def create(
         options = pb.ReadShardRequest(
             bytes_per_s=bytes_per_s, skip_lost_bodies=skip_lost, follows_splits=True
         )
-        layout = BackupLayout(nodes)
-        shard = partial(_back_up_shard, nodes, layout, store, name, parent, options, on_progress)
-        back_up = partial(_back_up_with_children, layout, shard)
-        results = await back_up(nodes.groups)
-        if len(results) > 1 and not is_log_archived:
-            results = await _follow_renames(layout, results, back_up)
-        results.sort(key=lambda each: each.shard.group)
-        cluster_map = layout.build_map()
-        versions = {each.shard.group: each.configuration_version for each in results}
-        # After a recent forced recovery, a shard's version may be ahead of the map.
-        for each in cluster_map.shards:
-            each.configuration_version = versions.get(each.id, each.configuration_version)
-        manifest = BackupManifest(
+        draft = BackupManifest(
             id=backup_id,
             cluster_id=cluster_id,
             release=version("mailraft"),
             began_ms=began_ms,
-            ended_ms=time.time_ns() // 1_000_000,
+            ended_ms=0,
             parent=parent.id if parent is not None else "",
-            new_bytes=sum(each.new_bytes for each in results),
-            cluster_map=MessageToDict(cluster_map),
+            new_bytes=0,
             settings=MessageToDict(settings) if settings is not None else {},
-            shards=tuple(each.shard for each in results),
         )
+        run = _BackupRun(nodes, store, BackupLayout(nodes), draft, parent, options, on_progress)
+        if parent is not None:
+            run.damaged = await _find_damaged_bodies(store, parent)
+        await _back_up_with_children(run, run.layout.slots)
+        manifest = await _follow_renames(run, is_log_archived=is_log_archived)
+        manifest = replace(manifest, ended_ms=max(began_ms, ownership.clock.now_ms()))
+        if earlier:
+            _check_is_newer(manifest, earlier[-1])
         await call_store(store, store.put, manifest.name, manifest.encode())
+        await call_store(store, record_backups, store, cluster_id, [*earlier, manifest])
+        await call_store(store, _repair_head, store, cluster_id)
         return manifest
 
 
@@ -134,16 +148,21 @@ def find_parent(
     return earlier[-1] if store.has_current_key(earlier[-1].name) else None
 
 
-def generate_backup_id(started_ms: int) -> str:
-    """Generate a backup ID that sorts by time and is unique even within one second."""
+def generate_backup_id(started_ms: int, last_id: str = "") -> str:
+    """Generate a unique backup ID that sorts after `last_id`, even if the clock was set back.
+
+    Only its ID shows whether a damaged manifest is the newest.
+    """
     start = dt.datetime.fromtimestamp(started_ms / 1000, dt.UTC)
-    return f"b-{start:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+    with suppress(ValueError):
+        last = dt.datetime.strptime(last_id.rpartition("-")[0], _ID_FORMAT).replace(tzinfo=dt.UTC)
+        start = max(start, last + dt.timedelta(seconds=1))
+    return f"{start.strftime(_ID_FORMAT)}-{secrets.token_hex(2)}"
 
 
 @dataclass(frozen=True, slots=True)
 class _ShardResult:
     shard: ShardBackup
-    new_bytes: int  # The bytes that were added to the store.
     configuration_version: int
     deletions: ShardDeletions
     last_slot: int
@@ -153,76 +172,147 @@ class _DivergedHistoryError(Exception):
     """The shard had a forced recovery since the parent backup, whose bodies cannot be reused."""
 
 
-async def _back_up_with_children(
-    layout: BackupLayout,
-    back_up_shard: Callable[[int], Awaitable[_ShardResult]],
-    groups: Iterable[int],
-) -> list[_ShardResult]:
+@dataclass(slots=True)
+class _BackupRun:
+    """The inputs of one backup, and the shards that it has read so far."""
+
+    nodes: BackupNodeClient
+    store: BackupStore
+    layout: BackupLayout
+    draft: BackupManifest
+    parent: BackupManifest | None
+    options: pb.ReadShardRequest
+    on_progress: ProgressCallback
+    damaged: set[str] = field(default_factory=set)  # The parent's unusable body chunks.
+    results: dict[int, _ShardResult] = field(default_factory=dict)
+    new_bytes: int = 0
+
+    def build_manifest(self) -> BackupManifest:
+        cluster_map = self.layout.build_map()
+        # After a recent forced recovery, a shard's version may be ahead of the map.
+        for each in cluster_map.shards:
+            if each.id in self.results:
+                each.configuration_version = self.results[each.id].configuration_version
+        return replace(
+            self.draft,
+            new_bytes=self.new_bytes,
+            cluster_map=MessageToDict(cluster_map),
+            shards=tuple(self.results[group].shard for group in sorted(self.results)),
+        )
+
+
+async def _find_damaged_bodies(store: BackupStore, parent: BackupManifest) -> set[str]:
+    """Read all body chunks of a backup, and return the names of those that are not intact."""
+    damaged = set[str]()
+
+    async def check(chunk: BackupChunk) -> None:
+        if problem := await call_in_thread(find_damage, store, BackupFileKind.BODIES, chunk):
+            log.warning("%s; reading its bodies from the cluster again", problem)
+            damaged.add(chunk.name)
+
+    chunks = dict.fromkeys(each for shard in parent.shards for each in shard.body_chunks)
+    # The default executor has at least five threads, and the log archive needs one of them.
+    await run_concurrently((partial(check, each) for each in chunks), CONCURRENT_CHECKS)
+    return damaged
+
+
+def _check_is_newer(manifest: BackupManifest, newest: BackupManifest) -> None:
+    """Refuse a backup that restores would ignore and that prunes would remove first."""
+    if manifest.sort_key()[:-1] < newest.sort_key()[:-1]:
+        raise StoreSharedError(
+            f"the cluster's state is older than the backup {newest.id}, so it was started from a "
+            "copy or a snapshot of the data directories",
+            "use another store or prefix for this cluster (docs/backup.md)",
+        )
+
+
+def _repair_head(store: BackupStore, cluster_id: str) -> None:
+    """Replace the head file of the archive and its copy if they are missing or damaged."""
+    lost = []
+    for name in (format_head_name(cluster_id), format_head_copy_name(cluster_id)):
+        try:
+            read_head_file(store, name)
+        except (DamagedBackupError, NotStoredError):
+            lost.append(name)
+    if not lost:
+        return
+    archive = LogArchive(store, cluster_id)
+    archive.open()
+    for name in lost:
+        if archive.positions or store.has(name):
+            store.put(name, encode_head(archive.positions))
+
+
+async def _back_up_with_children(run: _BackupRun, groups: Iterable[int]) -> None:
     """Back up shards, and then the children to which they turn out to have given slots."""
-    results, pending = list[_ShardResult](), sorted(groups)
+    pending = sorted(groups)
     while pending:
-        reads, pending = [partial(back_up_shard, group) for group in pending], []
+        reads = [partial(_back_up_shard, run, group) for group in pending]
+        pending = []
         for each in await run_concurrently(reads, CONCURRENT):
-            results.append(each)
-            pending += await layout.narrow(each.shard.group, each.last_slot)
-    return results
+            run.results[each.shard.group] = each
+            pending += await run.layout.narrow(each.shard.group, each.last_slot)
 
 
-async def _follow_renames(
-    layout: BackupLayout,
-    results: list[_ShardResult],
-    back_up: Callable[[Iterable[int]], Awaitable[list[_ShardResult]]],
-) -> list[_ShardResult]:
-    """Read shards again until the backup has every account that was renamed in the meantime."""
-    check = RenameCheck(layout.find_shard)
-    latest, passes = {each.shard.group: each for each in results}, 1
-    while outdated := check.find_outdated({key: each.deletions for key, each in latest.items()}):
-        if passes == PASSES_MAX:
-            raise errors.UnavailableError(
-                "accounts keep being renamed, so the backup could lack some of them; "
-                "repeat it later, or use `mailraft backup stream`"
-            )
-        for each in await back_up(outdated):
-            group = each.shard.group
-            earlier_bytes = latest[group].new_bytes if group in latest else 0
-            latest[group] = replace(each, new_bytes=earlier_bytes + each.new_bytes)
+async def _follow_renames(run: _BackupRun, *, is_log_archived: bool) -> BackupManifest:
+    """Return a manifest that has every account that was renamed while the shards were read."""
+    check = RenameCheck(run.layout.find_shard)
+    passes = 1
+    while True:
+        manifest = run.build_manifest()
+        outdated = check.find_outdated({key: each.deletions for key, each in run.results.items()})
+        if not outdated:
+            return manifest
+        # The first pass may have taken hours, and a second one shortens the logs to replay.
+        if passes > 1:
+            try:
+                return await _roll_forward(run, manifest, outdated)
+            except errors.MailraftError as error:
+                if passes >= PASSES_MAX:
+                    if check.has_renames and not is_log_archived:
+                        raise errors.UnavailableError(
+                            f"accounts keep being renamed, and {error}, so the backup could lack "
+                            "some of them; repeat it later, or use `mailraft backup stream`"
+                        ) from error
+                    # A service that deletes accounts all the time must still get a backup.
+                    log.warning(
+                        "an account was deleted during the backup, and %s; if it was renamed "
+                        "instead, it can be restored only with the archived log",
+                        error,
+                    )
+                    return manifest
+        run.parent = manifest
+        run.damaged = set()
+        await _back_up_with_children(run, outdated)
         passes += 1
-    return list(latest.values())
 
 
-async def _back_up_shard(
-    nodes: BackupNodeClient,
-    layout: BackupLayout,
-    store: BackupStore,
-    manifest_name: str,
-    parent: BackupManifest | None,
-    options: pb.ReadShardRequest,
-    on_progress: ProgressCallback,
-    group: int,
-) -> _ShardResult:
+async def _roll_forward(
+    run: _BackupRun, manifest: BackupManifest, outdated: set[int]
+) -> BackupManifest:
+    try:  # No other part of a backup needs the storage engine, which is an optional dependency.
+        from mailraft.cluster.backup.roll_forward import BackupRollForward
+    except ModuleNotFoundError as error:
+        raise errors.UnavailableError(f"replaying the log needs the package {error.name}") from None
+    roll_forward = BackupRollForward(
+        run.nodes, run.store, manifest, run.layout.find_shard, run.options.bytes_per_s
+    )
+    return await roll_forward.run(outdated)
+
+
+async def _back_up_shard(run: _BackupRun, group: int) -> _ShardResult:
     """Back up one shard, retrying with another replica if a read fails."""
-    candidates = nodes.list_replica_nodes(group, leader_first=False)
-    base = parent
+    candidates = run.nodes.list_replica_nodes(group, leader_first=False)
+    parent = run.parent
     for attempt in range(ATTEMPTS):
         node = candidates[attempt % len(candidates)]
-        read = partial(
-            _read_shard,
-            nodes,
-            node,
-            group,
-            store,
-            manifest_name,
-            slots=layout.slots[group],
-            options=options,
-            on_progress=on_progress,
-        )
         try:
-            async with nodes.read_locks[node]:
+            async with run.nodes.read_locks[node]:
                 try:
-                    return await read(base)
+                    return await _read_shard(run, node, group, parent)
                 except _DivergedHistoryError:
-                    base = None
-                    return await read(base)
+                    parent = None
+                    return await _read_shard(run, node, group, parent)
         except (errors.MailraftError, grpc.aio.AioRpcError, DamagedBackupError) as error:
             if attempt == ATTEMPTS - 1:
                 if isinstance(error, grpc.aio.AioRpcError):
@@ -246,25 +336,21 @@ def _find_base(
 
 
 async def _read_shard(
-    nodes: BackupNodeClient,
-    node: int,
-    group: int,
-    store: BackupStore,
-    manifest_name: str,
-    parent: BackupManifest | None,
-    *,
-    slots: set[int],
-    options: pb.ReadShardRequest,
-    on_progress: ProgressCallback,
+    run: _BackupRun, node: int, group: int, parent: BackupManifest | None
 ) -> _ShardResult:
     """Read one shard from one node into the backup store.
 
     Raises _DivergedHistoryError if the parent backup cannot be used as the base of this incremental
     backup.
     """
+    nodes = run.nodes
+    store = run.store
     base = _find_base(parent, nodes.map, group) if parent is not None else None
-    request = pb.ReadShardRequest(group=group, bodies_above=base.index if base is not None else 0)
-    request.MergeFrom(options)
+    request = pb.ReadShardRequest(group=group)
+    request.MergeFrom(run.options)
+    if base is not None:
+        lost = (each.first_index - 1 for each in base.body_chunks if each.name in run.damaged)
+        request.bodies_above = min(lost, default=base.index)
     read = nodes.read_shard(node, request)
     try:
         await read.begin()
@@ -272,15 +358,21 @@ async def _read_shard(
         history = compute_history(read.applied.index, version)
         if base is not None and find_reusable_shard(parent, base.group, history) is None:
             raise _DivergedHistoryError
-        owned = {each for each in slots if each <= read.last_slot}
-        writer = ShardWriter(store, group, read.applied, base, manifest_name, owned)
+        owned = {each for each in run.layout.slots[group] if each <= read.last_slot}
+        writer = ShardWriter(store, group, read.applied, base, run.draft.name, owned, run.damaged)
         deletions = ShardDeletions(read.time_ms, owned)
         async for family, rows in read.iter_rows():
             if family == STATE_FAMILY:
                 deletions.add_rows(rows)
             await call_store(store, writer.add_rows, family, rows)
-            on_progress(sum(len(key) + len(value) for key, value in rows))
+            run.on_progress(sum(len(key) + len(value) for key, value in rows))
         shard = await call_store(store, writer.finish)
-        return _ShardResult(shard, writer.new_bytes, version, deletions, read.last_slot)
+        run.new_bytes += writer.new_bytes
+        if writer.missing_bodies and not request.skip_lost_bodies:
+            raise errors.DataLossError(
+                f"node {node} lacks {writer.missing_bodies} bodies of shard {group}; restore the "
+                "affected accounts, or back up everything else with --skip-lost-bodies"
+            )
+        return _ShardResult(shard, version, deletions, read.last_slot)
     finally:
         read.cancel()

@@ -17,7 +17,7 @@ from mailraft.cluster.backup.format.chunks import Row, decode_rows
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.internal.v1 import backup_service_pb2 as pb
-from mailraft.internal.v1 import backup_service_pb2_grpc, raft_pb2, snapshot_pb2
+from mailraft.internal.v1 import backup_service_pb2_grpc, backup_status_pb2, raft_pb2, snapshot_pb2
 from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine.records import AppliedPosition
 from mailraft.node.engine.snapshot import SnapshotPack
@@ -31,7 +31,9 @@ from mailraft.wire.slots import SLOTS
 # The timeout for reading one shard, which allows for the lowest plausible rate limit.
 # Reading a large shard can take days, so it is the silence of a node that ends a read.
 READ_SHARD_S_MAX, READ_PACK_S_MAX = 30 * 24 * 3600.0, 3600.0
-READ_LOG_S_MAX = 120.0
+READ_LOG_S_MAX = 24 * 3600.0
+# A node that has a quorum begins to send a shard within ten seconds.
+READ_BEGIN_S_MAX = 15.0
 # The timeout between two responses, so that a hung node cannot stall the archive.
 READ_STEP_S_MAX = 6.0
 CREATE_S_MAX = 15.0
@@ -73,7 +75,7 @@ class ShardRead:
         self.last_slot = SLOTS - 1  # The rows of higher slots are foreign.
 
     async def begin(self) -> None:
-        first = await self._read()
+        first = await self._read(READ_BEGIN_S_MAX)
         if not isinstance(first, pb.ReadShardResponse) or not first.HasField("begin"):
             raise await self._build_stream_error()
         begin = first.begin
@@ -90,7 +92,7 @@ class ShardRead:
         """
         count = row_count = checksum = 0
         while True:
-            response = await self._read()
+            response = await self._read(READ_PACK_S_MAX)
             if not isinstance(response, pb.ReadShardResponse):
                 raise await self._build_stream_error()
             if response.HasField("end"):
@@ -116,9 +118,9 @@ class ShardRead:
     def cancel(self) -> None:
         self._call.cancel()
 
-    async def _read(self) -> object:
+    async def _read(self, timeout_s: float) -> object:
         try:
-            async with asyncio.timeout(READ_PACK_S_MAX):
+            async with asyncio.timeout(timeout_s):
                 return await self._call.read()
         except TimeoutError:
             raise errors.UnavailableError(f"{self._name}: the node has stopped sending") from None
@@ -143,7 +145,7 @@ class BackupNodeClient:
         """
         self.map, self._fetch_map = cluster_map, fetch_map
         self._channels = ChannelCache(credentials, PEER_OPTIONS)
-        self._unresponsive: set[int] = set()  # The nodes whose last log read failed.
+        self._unresponsive: set[int] = set()  # The nodes whose last call failed.
         # A node serves only one backup read at a time.
         self.read_locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
 
@@ -172,7 +174,8 @@ class BackupNodeClient:
     def list_replica_nodes(self, group: int, *, leader_first: bool) -> list[int]:
         """Return the nodes that have a full voter of the shard, with the leader first or last.
 
-        The leader is the most up-to-date, whereas a follower is less busy.
+        The leader is the most up-to-date, whereas a follower is less busy. Nodes whose last call
+        failed follow all others.
         """
         shard = self._get_shard(group)
         leader, node_ids = shard.leader.node_id, {node.id for node in self.map.nodes}
@@ -186,7 +189,8 @@ class BackupNodeClient:
         # Rotate the list to spread the shards over the followers.
         offset = group % max(1, len(nodes))
         nodes = nodes[offset:] + nodes[:offset]
-        return sorted(nodes, key=lambda node: (node == leader) != leader_first)
+        nodes.sort(key=lambda node: (node == leader) != leader_first)
+        return sorted(nodes, key=self._unresponsive.__contains__)
 
     def resolve_version(self, group: int, node: int, reported: int) -> int:
         """Return the membership version of a node's response: the higher of `reported` and the
@@ -208,38 +212,40 @@ class BackupNodeClient:
     async def read_log(self, group: int, after_index: int, bytes_per_s: int) -> LogRead:
         """Read a shard's log after an index from the first replica that still has those entries.
 
-        Raises MailraftError if no replica responds.
+        The result is a gap if no replica that responds has them. Waiting for a node that is down
+        would leave all later mail unprotected. Raises MailraftError if no replica responds.
         """
         request = pb.ReadLogRequest(
             group=group, after_index=after_index, bytes_per_s=bytes_per_s, follows_splits=True
         )
         failure: errors.MailraftError | None = None
         gap: LogRead | None = None
-        nodes = self.list_replica_nodes(group, leader_first=True)
-        for node in sorted(nodes, key=self._unresponsive.__contains__):
-            self._unresponsive.add(node)  # Removed again if the node responds.
+        for node in self.list_replica_nodes(group, leader_first=True):
             try:
                 result = await self._read_log(node, request)
             except grpc.aio.AioRpcError as error:
+                self._unresponsive.add(node)
                 failure = errors.from_rpc_error(error)
                 continue
             except errors.MailraftError as error:
+                self._unresponsive.add(node)
                 failure = error
                 continue
             self._unresponsive.discard(node)
             if not result.gap:
                 return result
             gap = result
-        if gap is not None and failure is None:
+        if gap is not None:
             return gap
         raise failure or errors.UnavailableError(f"shard {group} has no replica")
 
     async def _read_log(self, node: int, request: pb.ReadLogRequest) -> LogRead:
         result = LogRead()
         call = self._get_stub(node).ReadLog(request, timeout=READ_LOG_S_MAX)
+        pause_s = 0.0
         while True:
             try:
-                async with asyncio.timeout(READ_STEP_S_MAX):
+                async with asyncio.timeout(READ_STEP_S_MAX + pause_s):
                     response = await call.read()
             except TimeoutError:
                 call.cancel()
@@ -247,6 +253,8 @@ class BackupNodeClient:
             if not isinstance(response, pb.ReadLogResponse):
                 break
             result.entries += response.entries
+            if request.bytes_per_s:  # At a low rate, the node pauses for long after a large entry.
+                pause_s = response.ByteSize() / request.bytes_per_s
             if response.complete:
                 result.applied_index, result.time_ms = response.applied_index, response.time_ms
                 result.gap = response.gap
@@ -261,32 +269,46 @@ class BackupNodeClient:
         self, request: pb.RenewStoreTokenRequest
     ) -> dict[int, pb.RenewStoreTokenResponse]:
         """Send a backup store's new token to all nodes, and return the responses by node."""
-        responses = {}
-
-        async def send(node: int) -> None:
-            with suppress(grpc.aio.AioRpcError):  # The node is down, or of an earlier release.
-                stub = self._get_stub(node)
-                responses[node] = await stub.RenewStoreToken(request, timeout=TOKEN_S_MAX)
-
-        await asyncio.gather(*(send(each.id) for each in self.map.nodes))
-        return responses
+        return await self._call_all(lambda stub: stub.RenewStoreToken(request, timeout=TOKEN_S_MAX))
 
     async def record_backup(self) -> None:
         """Tell the nodes that a backup is complete. One that is down or too old is left out."""
+        request = pb.RecordBackupRequest()
+        await self._call_all(lambda stub: stub.RecordBackup(request, timeout=TOKEN_S_MAX))
 
-        async def send(node: int) -> None:
-            with suppress(grpc.aio.AioRpcError):
-                await self._get_stub(node).RecordBackup(
-                    pb.RecordBackupRequest(), timeout=TOKEN_S_MAX
-                )
+    async def record_status(self, status: backup_status_pb2.BackupStatus) -> set[int]:
+        """Send the status of the backup service to all nodes, and return those that stored it."""
+        request = pb.RecordStatusRequest(status=status)
+        responses = await self._call_all(
+            lambda stub: stub.RecordStatus(request, timeout=TOKEN_S_MAX)
+        )
+        return set(responses)
 
-        await asyncio.gather(*(send(each.id) for each in self.map.nodes))
+    async def _call_all(self, call: Callable[[Stub], Awaitable[T]]) -> dict[int, T]:
+        """Call all nodes, and return the responses of those that are up and support the call."""
+        responses = {}
+
+        async def send(node: int, stub: Stub) -> None:
+            try:
+                responses[node] = await call(stub)
+            except grpc.aio.AioRpcError as error:
+                if error.code() != grpc.StatusCode.UNIMPLEMENTED:
+                    self._unresponsive.add(node)
+            else:
+                self._unresponsive.discard(node)
+
+        await asyncio.gather(*(send(each.id, self._get_stub(each.id)) for each in self.map.nodes))
+        return responses
 
     def _get_shard(self, group: int) -> cluster_pb2.Shard:
         return next(each for each in self.map.shards if each.id == group)
 
     def get_channel(self, node: int) -> grpc.aio.Channel:
-        return self._channels.get(next(each.address for each in self.map.nodes if each.id == node))
+        """Return a node's channel. Raises UnavailableError if it has left the map meanwhile."""
+        for each in self.map.nodes:
+            if each.id == node:
+                return self._channels.get(each.address)
+        raise errors.UnavailableError(f"node {node} has left the cluster")
 
     def _get_stub(self, node: int) -> Stub:
         return backup_service_pb2_grpc.BackupServiceStub(self.get_channel(node))

@@ -20,6 +20,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
+from mailraft.cluster.backup.cluster_clock import ClusterClock
 from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.manifest import format_conflict_name, format_owner_name
@@ -52,6 +53,7 @@ class StoreOwnership:
     def __init__(self, nodes: BackupNodeClient, store: BackupStore) -> None:
         self._nodes, self._store = nodes, store
         self._token, self._renewed_s = "", float("-inf")
+        self.clock = ClusterClock()  # Each renewal of the token sets it.
 
     async def confirm(self, max_age_s: float = 0.0) -> None:
         """Raise StoreSharedError if another cluster with the same ID has written to the store.
@@ -68,6 +70,7 @@ class StoreOwnership:
                 store_id=record.store_id, current_token=record.token, new_token=token
             )
         )
+        self.clock.observe(each.time_ms for each in responses.values())
         is_known = any(each.knows_token for each in responses.values())
         if not is_known and _is_denied(record, responses):
             conflict = seal(BackupFileKind.OWNER, b"{}")

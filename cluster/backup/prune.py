@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
+from mailraft.cluster.backup.concurrency import read_ahead
 from mailraft.cluster.backup.format.archive import (
     ArchivePosition,
     get_position,
-    iter_segments,
     list_segment_names,
-    parse_segment_time_ms,
     read_segment,
 )
-from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.catalog import record_prune
+from mailraft.cluster.backup.format.chunks import find_damage
+from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError
 from mailraft.cluster.backup.format.manifest import (
+    BackupChunk,
     BackupManifest,
     compute_tag,
+    format_backups_prefix,
     format_conflict_name,
-    list_backups,
+    list_intact_backups,
 )
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.ownership import check_no_conflict
+from mailraft.cluster.backup.retention import select_long_term
 from mailraft.internal.v1 import backup_service_pb2 as pb
+
+_NEW_BACKUP_HINT = "nothing was pruned; first take a new backup: mailraft backup create"
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,17 +45,28 @@ class PruneResult:
 
 
 def prune(
-    store: BackupStore, cluster_id: str, keep: int, *, dry_run: bool = False, force: bool = False
+    store: BackupStore,
+    cluster_id: str,
+    keep: int,
+    *,
+    weekly: int = 0,
+    monthly: int = 0,
+    dry_run: bool = False,
+    force: bool = False,
+    drop_damaged: bool = False,
+    verified_id: str = "",
 ) -> PruneResult:
-    """Remove everything except the newest `keep` backups, their chunks, and the log after the
-    oldest.
+    """Remove everything except the newest `keep` backups, the log after the oldest of them, and
+    one older backup for each of `weekly` weeks and `monthly` months.
 
-    At least one backup is kept, and so is everything that an unfinished backup needs.
+    At least one backup is kept, and so is everything that an unfinished backup needs. The newest
+    backup is read in full first, unless the caller has just taken it and passes it as
+    `verified_id`. With `drop_damaged`, the other backups are read too, and removed if damaged.
 
     Raises StoreBusyError if the store is locked, and StoreSharedError if a copy of the cluster has
-    used it, unless `force` ends that conflict. Raises
-    DamagedBackupError or BackupKeyError, and removes nothing, if a manifest cannot be read, because
-    its chunks are then unknown.
+    used it, unless `force` ends that conflict. Raises DamagedBackupError or BackupKeyError, and
+    removes nothing, if the newest backup is damaged, or if a manifest cannot be read, because its
+    chunks are then unknown.
     """
     with store.lock(dry_run=dry_run):
         if not force:
@@ -59,36 +77,89 @@ def prune(
         reservations = store.collect_reservations(dry_run=dry_run)
         parents = {each.parent_tag for each in reservations}
         unfinished = tuple(f"-{compute_tag(each.name)}" for each in reservations)
-        all_backups = list_backups(store)  # Chunks are shared between clusters.
+        # Chunks are shared between clusters.
+        all_backups, unreadable = list_intact_backups(store, "")
         own = [each for each in all_backups if each.cluster_id == cluster_id]
-        removed = [each for each in own[: -max(1, keep)] if compute_tag(each.name) not in parents]
+        _check_manifests(own, unreadable, drop_damaged=drop_damaged)
+        checker = _BackupChecker(store)
+        usable = own
+        if drop_damaged:
+            usable = [each for each in own if each is own[-1] or not checker.find_problem(each)]
+        recent = usable[-max(1, keep) :]
+        logged = [each for each in own if each in recent or compute_tag(each.name) in parents]
+        newest_ms = own[-1].began_ms if own else 0
+        older = usable[: -len(recent)]
+        long_term = select_long_term(older, newest_ms, weekly=weekly, monthly=monthly)
+        removed = [each for each in own if each not in logged and each.id not in long_term]
         kept = [each for each in all_backups if each not in removed]
         sizes = dict(store.list("chunks/"))
         needed = {chunk.name for each in kept for chunk in each.chunks()}
         chunks = [name for name in sizes if name not in needed and not name.endswith(unfinished)]
-        segments = _find_obsolete_segments(
-            store, cluster_id, [each for each in own if each not in removed]
-        )
+        segments = _find_obsolete_segments(store, cluster_id, logged)
+        manifests = [*unreadable, *(each.name for each in removed)]
+        if own and own[-1].id != verified_id and (manifests or segments or chunks):
+            checker.require_intact(own[-1])
         manifest_sizes = dict(store.list("clusters/"))
         freed = sum(sizes[name] for name in chunks)
         # A dry run does not hold the lock, so another prune may have deleted some of these files.
-        names = [*segments, *(each.name for each in removed)]
+        names = [*segments, *manifests]
         freed += sum(manifest_sizes.get(name, 0) for name in names)
         if not dry_run:
             # The plan is valid only if no backup began while it was made. After this check it
             # stays valid, however late the deletions take effect.
             store.confirm_lock()
+            record_prune(store, cluster_id, [each for each in own if each not in removed], segments)
             # Delete manifests first. If the prune is interrupted, the next one removes the orphaned
             # files.
-            store.delete(*(each.name for each in removed))
+            store.delete(*manifests)
             store.delete(*segments, *chunks)
     return PruneResult(
-        tuple(each.id for each in removed),
+        tuple(name.rpartition("/")[2] for name in manifests),
         len(chunks),
         len(segments),
         freed,
         len(own) - len(removed),
     )
+
+
+class _BackupChecker:
+    """Reads backups in full. A chunk that several of them share is read once."""
+
+    def __init__(self, store: BackupStore) -> None:
+        self._store = store
+        self._problems: dict[str, str] = {}
+
+    def find_problem(self, manifest: BackupManifest) -> str:
+        """Return what is wrong with the first damaged chunk, or "" if all are intact."""
+        files = (each for shard in manifest.shards for each in shard.iter_files())
+        with closing(read_ahead(self._store, self._check, files)) as problems:
+            return next(filter(None, problems), "")
+
+    def require_intact(self, newest: BackupManifest) -> None:
+        if problem := self.find_problem(newest):
+            raise DamagedBackupError(
+                f"the newest backup {newest.id} cannot be restored: {problem}", _NEW_BACKUP_HINT
+            )
+
+    def _check(self, file: tuple[BackupFileKind, BackupChunk]) -> str:
+        kind, chunk = file
+        if chunk.name not in self._problems:
+            self._problems[chunk.name] = find_damage(self._store, kind, chunk)
+        return self._problems[chunk.name]
+
+
+def _check_manifests(
+    own: list[BackupManifest], unreadable: list[str], *, drop_damaged: bool
+) -> None:
+    """Raise DamagedBackupError unless each unreadable manifest may be given up."""
+    for name in unreadable:
+        hint = "restore the file from a copy of the backup store, or give up that backup"
+        if not own or not name.startswith(format_backups_prefix(own[-1].cluster_id)):
+            raise DamagedBackupError(f"{name} is damaged", f"{hint} by deleting the file")
+        if name > own[-1].name:
+            raise DamagedBackupError(f"{name} is damaged", _NEW_BACKUP_HINT)
+        if not drop_damaged:
+            raise DamagedBackupError(f"{name} is damaged", f"{hint} with --drop-damaged")
 
 
 def _find_obsolete_segments(
@@ -104,28 +175,39 @@ def _find_obsolete_segments(
         shard.group: ArchivePosition(shard.index, 0, kept[0].configuration_version(shard.group))
         for shard in kept[0].shards
     }
-    names = list_segment_names(store, cluster_id)[:-1]
+    names = list_segment_names(store, cluster_id)
 
-    def may_be_needed(name: str) -> bool:
-        try:
-            shards = read_segment(store, name).shards
-        except (DamagedBackupError, NotStoredError):
-            return True
-        return not all(_ends_before(e, floor.get(e.group, ArchivePosition(0))) for e in shards)
+    def get_floor(shard: pb.ShardLog) -> ArchivePosition:
+        return floor.get(shard.group, ArchivePosition(0))
+
+    def iter_intact(start: int) -> Iterator[tuple[int, pb.LogSegment]]:
+        for number in range(start, len(names)):
+            with suppress(DamagedBackupError, NotStoredError):
+                yield number, read_segment(store, names[number])
+
+    def may_be_needed(number: int) -> bool:
+        for _, segment in iter_intact(number):
+            return not all(_ends_before(each, get_floor(each)) for each in segment.shards)
+        return True
 
     # Each segment records the position of every shard, and positions never decrease. A binary
     # search therefore skips nearly all obsolete segments without downloading them.
-    older = [name for name in names if parse_segment_time_ms(name) <= kept[0].began_ms]
-    obsolete = older[: bisect_left(older, True, key=may_be_needed)]
-    with suppress(DamagedBackupError, NotStoredError):
-        for name, segment in iter_segments(store, names[len(obsolete) :]):
-            if not all(
-                _is_obsolete(shard, floor.get(shard.group, ArchivePosition(0)))
-                for shard in segment.shards
-            ):
-                break
-            obsolete.append(name)
-    return obsolete
+    count = bisect_left(range(len(names)), True, key=may_be_needed)
+    for number, segment in iter_intact(count):
+        # Only the start of the next intact segment shows what a damaged one contained.
+        if number > count and not all(_starts_before(e, get_floor(e)) for e in segment.shards):
+            break
+        count = number
+        if not all(_is_obsolete(each, get_floor(each)) for each in segment.shards):
+            break
+        count += 1
+    return names[: min(count, len(names) - 1)]
+
+
+def _starts_before(shard: pb.ShardLog, floor: ArchivePosition) -> bool:
+    """Return whether a shard's log in all earlier segments ends at or before `floor`."""
+    history = get_position(shard).history if shard.configuration_version else floor.history
+    return (history, shard.last_index - len(shard.entries)) <= (floor.history, floor.index)
 
 
 def _ends_before(shard: pb.ShardLog, floor: ArchivePosition) -> bool:

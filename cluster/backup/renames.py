@@ -6,7 +6,6 @@ reads the new shard before the copy and the old shard after the deletion, it lac
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,8 +13,6 @@ from typing import Final
 from mailraft.cluster.backup.format.chunks import parse_slot
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
-
-log = logging.getLogger(__name__)
 
 # The times of a deletion and of a read come from the clocks of different nodes.
 CLOCK_MARGIN_MS: Final = 5_000
@@ -52,7 +49,7 @@ class RenameCheck:
     def __init__(self, find_shard: Callable[[str], int]) -> None:
         self._find_shard = find_shard
         self._seen: set[tuple[str, int]] = set()
-        self._is_first_pass = True
+        self.has_renames = False  # A deletion of the last pass is known to be a rename.
 
     def find_outdated(self, shards: Mapping[int, ShardDeletions]) -> set[int]:
         """Return the shards that may lack the successor of a deleted account.
@@ -60,25 +57,18 @@ class RenameCheck:
         Each deletion counts once, because a read that begins after this call follows it.
         """
         outdated: set[int] = set()
+        self.has_renames = False
         for group, shard in shards.items():
             for name, deleted_ms in shard.deleted_ms.items() - self._seen:
                 if successor := shard.successors.get(name):
+                    self.has_renames = True
                     candidates, margin_ms = {self._find_shard(successor)}, CLOCK_MARGIN_MS
                 else:  # A rename that drops the old address looks like any other deletion.
                     candidates, margin_ms = set(shards), 0
-                early = {
+                outdated |= {
                     each
                     for each in candidates - {group}
                     if shards[each].read_ms < deleted_ms + margin_ms
                 }
-                if successor or self._is_first_pass:
-                    outdated |= early
-                elif early:  # A service that deletes accounts all the time must still get a backup.
-                    log.warning(
-                        "the account %r was deleted during the backup; if it was renamed instead, "
-                        "repeat the backup, which may lack it",
-                        name,
-                    )
             self._seen.update(shard.deleted_ms.items())
-        self._is_first_pass = False
         return outdated

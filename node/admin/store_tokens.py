@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import threading
+import time
 from pathlib import Path
 
 from mailraft.common import private_files
@@ -36,7 +37,9 @@ class StoreTokens:
             recent = dict(list(stores.items())[-STORES_MAX:])
             private_files.replace(self._path, json.dumps(recent).encode())
         return pb.RenewStoreTokenResponse(
-            knows_store=bool(tokens), knows_token=request.current_token in tokens
+            knows_store=bool(tokens),
+            knows_token=request.current_token in tokens,
+            time_ms=time.time_ns() // 1_000_000,
         )
 
     def _load(self) -> dict[str, list[str]]:

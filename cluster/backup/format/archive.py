@@ -158,8 +158,7 @@ class LogArchive:
         }
 
     def _write_head(self, *, force_copy: bool) -> None:
-        head = {str(group): [each.index, each.time_ms] for group, each in self.positions.items()}
-        sealed = seal(BackupFileKind.HEAD, json.dumps(head).encode())
+        sealed = encode_head(self.positions)
         self.store.put(format_head_name(self.cluster_id), sealed)
         self._head_due_s = time.monotonic() + IDLE_HEAD_S
         if force_copy or time.monotonic() >= self._copy_due_s:
@@ -178,6 +177,11 @@ class LogArchive:
 
 def format_head_copy_name(cluster_id: str) -> str:
     return f"{format_head_name(cluster_id)}-copy"
+
+
+def encode_head(positions: Mapping[int, ArchivePosition]) -> bytes:
+    head = {str(group): [each.index, each.time_ms] for group, each in positions.items()}
+    return seal(BackupFileKind.HEAD, json.dumps(head).encode())
 
 
 def read_head(store: BackupStore, cluster_id: str) -> dict[int, ArchivePosition]:

@@ -7,7 +7,9 @@ log position instead.
 
 from __future__ import annotations
 
+import errno
 import hashlib
+from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterator
 from contextlib import closing
@@ -18,9 +20,15 @@ import google_crc32c
 import zstandard
 
 from mailraft.cluster.backup.concurrency import read_ahead
-from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
+from mailraft.cluster.backup.format.envelope import (
+    BackupFileKind,
+    DamagedBackupError,
+    NewerBackupError,
+    seal,
+    unseal,
+)
 from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup, generate_chunk_file
-from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.engine.records import AppliedPosition
@@ -49,9 +57,37 @@ def parse_slot(key: bytes) -> int:
     return int.from_bytes(key[: keys.U16.size])
 
 
+class _RequiredBodies:
+    """Matches the bodies of a shard with the references to them. Both arrive in key order."""
+
+    def __init__(self) -> None:
+        # A set of tuples would take ten times the memory.
+        self._indexes = array("Q")
+        self._ordinals = array("I")
+        self._next = 0
+        self.missing = 0
+
+    def add(self, index: int, ordinal: int) -> None:
+        self._indexes.append(index)
+        self._ordinals.append(ordinal)
+        self.missing += 1
+
+    def receive(self, index: int, ordinal: int) -> None:
+        while self._next < len(self._indexes):
+            expected = (self._indexes[self._next], self._ordinals[self._next])
+            if expected > (index, ordinal):
+                return
+            self._next += 1
+            if expected == (index, ordinal):
+                self.missing -= 1
+
+
 class ShardWriter:
     """Receives a shard's rows in key order and writes the chunks that the store does not have
     yet. Only the accounts and messages in `slots` are counted.
+
+    The caller must have read the body chunks of the parent, and name those that failed in
+    `damaged`. It must supply their bodies again, and may supply those of intact chunks.
     """
 
     def __init__(
@@ -62,13 +98,18 @@ class ShardWriter:
         parent: ShardBackup | None,
         manifest_name: str = "",
         slots: Container[int] = ownership.ALL_SLOTS,
+        damaged: Container[str] = (),
     ) -> None:
+        self._damaged = damaged
+        self._parent_index = parent.index if parent is not None else 0
+        self._required = _RequiredBodies()
+        self._replaced: BackupChunk | None = None  # The buffered bodies are from this chunk.
         self._manifest_name, self._slots = manifest_name, slots
         self._parent_state = {each.sha256: each for each in parent.state} if parent else {}
         self._store, self._group, self._applied = store, group, applied
         self._parents = parent.body_chunks if parent is not None else ()
         self._parent_first_indexes = [chunk.first_index for chunk in self._parents]
-        self._live = [0] * len(self._parents)
+        self._live = set[BackupChunk]()
         self._state: list[BackupChunk] = []
         self._bodies: list[BackupChunk] = []
         self._clock_ms = self._accounts = self._messages = self._live_bodies = 0
@@ -82,12 +123,17 @@ class ShardWriter:
         replica's group and state generation.
         """
         if family == BODY_FAMILY:
-            index, _ = keys.relative_body_position(key)
+            index, ordinal = keys.relative_body_position(key)
+            if not self._needs_bodies(index):
+                return
+            self._required.receive(index, ordinal)
+            replaced = self._find_parent_chunk(index)
             # All bodies of one log entry go into the same chunk, so that chunks have disjoint index
             # ranges.
             full = self._size_bytes >= CHUNK_BYTES_MAX and index != self._last_index
-            if full or self._kind is BackupFileKind.STATE:
+            if full or self._kind is BackupFileKind.STATE or replaced is not self._replaced:
                 self._flush_chunk()
+                self._replaced = replaced
                 self._kind, self._first_index = BackupFileKind.BODIES, index
             self._last_index = index
             self._append(key, value)
@@ -105,7 +151,8 @@ class ShardWriter:
     def finish(self) -> ShardBackup:
         """Write the last chunk and return the shard's part of the manifest."""
         self._flush_chunk()
-        reused = [chunk for chunk, live in zip(self._parents, self._live, strict=True) if live]
+        reused = [each for each in self._live if each.name not in self._damaged]
+        body_chunks = sorted([*reused, *self._bodies], key=lambda each: each.first_index)
         return ShardBackup(
             group=self._group,
             index=self._applied.index,
@@ -116,18 +163,36 @@ class ShardWriter:
             messages=self._messages,
             bodies=self._live_bodies,
             state=tuple(self._state),
-            body_chunks=(*reused, *self._bodies),
+            body_chunks=tuple(body_chunks),
         )
+
+    @property
+    def missing_bodies(self) -> int:
+        """The number of bodies that the state references and that had to be added, but were not."""
+        return self._required.missing
+
+    def _find_parent_chunk(self, index: int) -> BackupChunk | None:
+        position = bisect_right(self._parent_first_indexes, index) - 1
+        if position >= 0 and index <= self._parents[position].last_index:
+            return self._parents[position]
+        return None
+
+    def _needs_bodies(self, index: int) -> bool:
+        if index > self._parent_index:
+            return True
+        chunk = self._find_parent_chunk(index)
+        return chunk is not None and chunk.name in self._damaged
 
     def _count(self, key: bytes, value: bytes) -> None:
         self._accounts += keys.is_account_record(key) and parse_slot(key) in self._slots
         self._messages += keys.is_message_record(key) and parse_slot(key) in self._slots
         if keys.is_blob(key):
             self._live_bodies += 1
-            index, _ = keys.parse_blob(key)
-            position = bisect_right(self._parent_first_indexes, index) - 1
-            if position >= 0 and index <= self._parents[position].last_index:
-                self._live[position] += 1
+            index, ordinal = keys.parse_blob(key)
+            if self._needs_bodies(index):
+                self._required.add(index, ordinal)
+            elif (chunk := self._find_parent_chunk(index)) is not None:
+                self._live.add(chunk)
         elif key == keys.SHARD_CLOCK:
             self._clock_ms = record_pb2.ClockRecord.FromString(value).clock_ms
 
@@ -143,13 +208,17 @@ class ShardWriter:
         rows = b"".join(self._rows)
         digest = hashlib.sha256(rows).hexdigest()
         chunk = BackupChunk(digest, len(self._rows), len(rows), self._first_index, self._last_index)
-        if self._store.is_content_addressed:
-            is_stored = self._store.has(chunk.name)
-        elif is_stored := digest in self._parent_state:
-            # Only the parent's chunks are safe from a concurrent prune.
-            chunk = self._parent_state[digest]
+        # Only the parent's chunks are safe from a concurrent prune.
+        earlier = self._replaced or self._parent_state.get(digest)
+        if earlier is not None and earlier.sha256 == digest:
+            # Writing a damaged chunk under its name repairs the older backups too.
+            chunk = earlier
+            is_stored = not find_damage(self._store, self._kind, chunk)
+        elif self._store.is_content_addressed:
+            is_stored = not find_damage(self._store, self._kind, chunk)
         else:
             chunk = replace(chunk, file=generate_chunk_file(self._manifest_name))
+            is_stored = False
         if not is_stored:
             # Bodies are compressed already.
             is_state = self._kind is BackupFileKind.STATE
@@ -178,6 +247,21 @@ def read_chunk(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> 
         source = "the manifest" if chunk.file else "its name"
         raise DamagedBackupError(f"the contents of {chunk.name} do not match the hash in {source}")
     return rows
+
+
+def find_damage(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) -> str:
+    """Read a chunk, and return what is wrong with it, or "" if it is intact."""
+    try:
+        read_chunk(store, kind, chunk)
+    except (DamagedBackupError, NotStoredError) as error:
+        return str(error)
+    except NewerBackupError:  # A manifest that can be read refers to no chunk of a later format.
+        return f"{chunk.name} is damaged"
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return f"{chunk.name} cannot be read: {error.strerror}"
+    return ""
 
 
 def iter_packs(

@@ -26,6 +26,7 @@ class BackupFileKind(enum.StrEnum):
     HEAD = "head"
     CATALOG = "catalog"
     OWNER = "owner"
+    SCRUB = "scrub"
 
 
 class DamagedBackupError(ClusterError):

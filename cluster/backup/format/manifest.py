@@ -68,6 +68,11 @@ class ShardBackup:
     state: tuple[BackupChunk, ...]
     body_chunks: tuple[BackupChunk, ...]
 
+    def iter_files(self) -> Iterator[tuple[BackupFileKind, BackupChunk]]:
+        """Yield each chunk with the kind of its file."""
+        yield from ((BackupFileKind.STATE, each) for each in self.state)
+        yield from ((BackupFileKind.BODIES, each) for each in self.body_chunks)
+
 
 @dataclass(frozen=True, slots=True)
 class BackupManifest:
@@ -122,13 +127,16 @@ class BackupManifest:
                 return int(each.get("configurationVersion", 0))
         return 0
 
-    def sort_key(self) -> tuple[int, list[tuple[int, int]], str]:
-        """Return the key that sorts backups from oldest to newest.
+    def sort_key(self) -> tuple[bool, int, list[tuple[int, int]], str]:
+        """Return the key that sorts the backups of a cluster from oldest to newest.
 
-        If two have the same start time, the one with the later log positions is newer.
+        The log positions decide, because a clock may have been wrong. Only the backups of
+        releases before 0.4, which may record a wrong history, are sorted by their start times.
         """
         positions = [(self.history(each.group), each.index) for each in self.shards]
-        return self.began_ms, positions, self.id
+        if self.keeps_histories_apart:
+            return True, 0, positions, self.id
+        return False, self.began_ms, positions, self.id
 
     def history(self, group: ShardSelector) -> int:
         """Return a shard's history number in this backup: the count of its forced recoveries.
@@ -230,8 +238,8 @@ def list_intact_backups(
 ) -> tuple[list[BackupManifest], list[str]]:
     """Return a cluster's intact manifests, oldest first, and the names of the damaged ones.
 
-    The caller must report the damaged ones. Code that deletes files must use `list_backups`,
-    because a damaged manifest may need any of them.
+    The caller must report the damaged ones. Code that deletes files must assume that a damaged
+    manifest needs any of them.
     """
     intact, damaged = [], []
     for name in list_manifest_names(store, cluster_id):

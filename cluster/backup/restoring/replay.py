@@ -51,6 +51,7 @@ from mailraft.node.engine.snapshot import (
     STATE_FAMILY,
     SnapshotDamagedError,
     SnapshotPack,
+    SnapshotSource,
     SnapshotTotals,
     build_pack,
     encode_row,
@@ -113,6 +114,10 @@ class RestoredShard:
     def body(self, index: int, ordinal: int) -> bytes | None:
         """Return a stored body in its compressed form, or None if it is missing."""
         return self._store.body(self.group, index, ordinal)
+
+    def snapshot(self, *, bodies_above: int) -> SnapshotSource:
+        """Return the loaded state, with the bodies of the entries after `bodies_above`."""
+        return self._store.snapshot(self.group, bodies_above=bodies_above)
 
     def apply(self, entries: Iterable[Entry], until_ms: int | None) -> bool:
         """Apply entries until the shard clock would pass `until_ms`, and return whether it would

@@ -25,7 +25,7 @@ These rules keep a backup safe from a concurrent prune:
 Each conditional write has unique contents. If its response is lost and the retry fails, the writer
 reads the object to learn whether the first attempt succeeded. All other requests are idempotent.
 
-A backup makes one request for each new chunk, two for each kept backup, and about 15 others. A
+A backup makes one request for each of its chunks, two for each kept backup, and about 15 others. A
 write to the log archive takes up to four. In a versioned bucket, Ceph 16 ignores If-None-Match and
 rejects every If-Match, so such a store is refused.
 """
@@ -178,7 +178,8 @@ class BucketStore:
         match = _PLACEHOLDER.fullmatch(current.data)
         if match is None:
             raise DamagedBackupError(f"{name} is damaged", "delete the file or restore a copy")
-        if time.time() - int(match[1]) / 1000 < ABANDONED_AFTER_S:
+        # A placeholder from a clock that was ahead must not stay until that date.
+        if abs(time.time() - int(match[1]) / 1000) < ABANDONED_AFTER_S:
             return (BackupReservation(name, match[2].decode()),)
         if not dry_run:
             self._cancel(name, current.etag)

@@ -18,7 +18,12 @@ from mailraft.cluster.backup.format.envelope import (
     DamagedBackupError,
     NewerBackupError,
 )
-from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupReservation, BackupStore
+from mailraft.cluster.backup.format.store import (
+    ENCRYPTION_MARKER,
+    BackupReservation,
+    BackupStore,
+    NotStoredError,
+)
 from mailraft.cluster.backup.stores.key_file import load_keys, remove_key
 from mailraft.cluster.errors import ClusterError
 from mailraft.objects import encryption
@@ -81,7 +86,7 @@ class EncryptedStore:
 
         The caller must hold the lock.
         """
-        if not self.has(ENCRYPTION_MARKER) or not self.has_current_key(ENCRYPTION_MARKER):
+        if not self._has_intact_marker() or not self.has_current_key(ENCRYPTION_MARKER):
             self.put(ENCRYPTION_MARKER, _MARKER_CONTENT)
 
     def confirm_lock(self) -> None:
@@ -98,15 +103,23 @@ class EncryptedStore:
 
     def check_keys(self) -> None:
         """Raise BackupKeyError unless the store is empty or was last written with these keys."""
-        if self.has(ENCRYPTION_MARKER):
-            self.get(ENCRYPTION_MARKER)
-        elif (name := find_sample_file(self._store)) is not None:
+        if self._has_intact_marker():
+            return
+        if (name := find_sample_file(self._store)) is not None:
             if not is_encrypted_file(self._store, name):
                 raise BackupKeyError(
                     "a key file was given, but the backup store is not encrypted",
                     "omit --key-file to use this store; encrypted backups need a new, empty store",
                 )
             self.get(name)
+
+    def _has_intact_marker(self) -> bool:
+        """Return False if the marker is missing or damaged. Raises BackupKeyError."""
+        try:
+            self.get(ENCRYPTION_MARKER)
+        except (DamagedBackupError, NotStoredError):
+            return False
+        return True
 
     def retire_key(self, key_id: str, *, dry_run: bool = False) -> None:
         """Remove a key from the key file if no file of the store is encrypted with it.
@@ -166,7 +179,7 @@ class EncryptedStore:
         except encryption.DecryptionError as error:
             hint = "restore the file from a copy of the backup store"
             if name == ENCRYPTION_MARKER:
-                hint = "delete this file; the next backup recreates it"
+                hint = "the next backup replaces this file"
             raise DamagedBackupError(f"{name} is damaged: {error}", hint) from None
 
 

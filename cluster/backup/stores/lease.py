@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 
 LEASE_NAME = ".lock"
 LEASE_S, RENEW_EVERY_S = 120.0, 30.0
+# A lease that expires later than this was dated by a wrong clock, and counts as expired.
+REMAINING_S_MAX = 300.0
 _UNSAFE_HINT = (
     "use a server that supports conditional writes, or a directory; Ceph 16 supports them only in "
     "a bucket without versioning"
@@ -87,7 +89,7 @@ class StoreLease:
         with suppress(ObjectMissingError):
             current = self._bucket.get(LEASE_NAME)
             _, holder, expires_ms = _parse(current.data)
-            if expires_ms > time.time() * 1000:
+            if 0 < expires_ms / 1000 - time.time() <= REMAINING_S_MAX:
                 raise StoreBusyError(
                     f"another backup or prune is using this backup store ({holder})",
                     "wait until it has finished; if it was killed, its lease expires at "

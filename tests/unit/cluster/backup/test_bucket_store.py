@@ -261,13 +261,15 @@ def test_the_chunks_of_a_failed_backup_are_pruned(
 
 
 def test_an_unchanged_shard_uploads_no_chunk(shard: BackedUpShard) -> None:
-    """A backup reuses its parent's chunks without a request for any of them."""
+    """A backup reads each chunk that it reuses once, and writes none of them."""
     requests: list[str] = []
     store = connect({}, requests.append)
     take_backup(shard, store)
     requests.clear()
-    assert take_backup(shard, store).new_bytes == 0
-    assert [each for each in requests if "chunks" in each] == []
+    manifest = take_backup(shard, store)
+    assert manifest.new_bytes == 0
+    expected = sorted(f"get {each.name}" for each in manifest.chunks())
+    assert sorted(each for each in requests if "chunks" in each) == expected
 
 
 async def test_the_stream_makes_no_request_on_the_event_loop_or_per_poll(

@@ -133,6 +133,7 @@ def test_an_unencrypted_store_keeps_its_format(shard: BackedUpShard, tmp_path: P
     assert b'"file"' not in manifest.encode()
     names = {name for name, _ in DirectoryStore(tmp_path / "plain").list("")}
     hashes = [each.sha256 for each in manifest.chunks()]
+    names.remove(f"clusters/{CLUSTER}/catalog")  # Earlier releases ignore this file.
     assert names == {manifest.name, *(f"chunks/{each[:2]}/{each}" for each in hashes)}
     create_key_file(tmp_path / "key")
     with pytest.raises(BackupKeyError, match="is not encrypted"):

@@ -17,9 +17,10 @@ from mailraft.client import AsyncClient, errors
 from mailraft.cluster.backup import create
 from mailraft.cluster.backup.format.manifest import list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
-from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.restoring.account_writer import find_shard
 from mailraft.cluster.backup.restoring.restore import RestoreTarget, restore_cluster
+from mailraft.cluster.backup.verify import verify
 from mailraft.wire.credentials import Insecure
 from three_nodes import ThreeNodes
 
@@ -163,12 +164,38 @@ async def test_an_account_that_is_renamed_during_a_backup_is_in_it(
     assert restored == {names[1]: 1}
 
 
+@pytest.mark.parametrize("keep_old_address", [True, False])
+async def test_a_backup_follows_renames_in_every_pass(
+    old: AsyncClient,
+    new: AsyncClient,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    keep_old_address: bool,
+) -> None:
+    """A backup that is slower than the renames completes, and has the account."""
+    names = await rename_during_backups(old, monkeypatch, 100, keep_old_address=keep_old_address)
+    await back_up_and_restore(old, new, tmp_path)
+    restored = {each.account_id: each.usage.messages async for each in new.list_accounts()}
+    assert restored
+    assert set(restored) <= set(names)
+    assert set(restored.values()) == {1}
+    store = DirectoryStore(tmp_path / "store")
+    [manifest] = list_backups(store)
+    assert verify(store, manifest.cluster_id).problems == []
+
+
+async def report_gap(*_: object) -> LogRead:
+    """Replace `read_log` with the response of nodes that have compacted their logs."""
+    return LogRead(gap=True)
+
+
 async def test_a_backup_that_cannot_follow_the_renames_fails(
     old: AsyncClient, new: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A backup that may lack an account is never listed as complete."""
     await rename_during_backups(old, monkeypatch, 100, keep_old_address=True)
     monkeypatch.setattr(create, "PASSES_MAX", 2)
+    monkeypatch.setattr(BackupNodeClient, "read_log", report_gap)
     with pytest.raises(errors.UnavailableError, match="keep being renamed"):
         await back_up_and_restore(old, new, tmp_path)
     assert not list_backups(DirectoryStore(tmp_path / "store"))
@@ -197,6 +224,7 @@ async def test_steady_deletions_do_not_prevent_a_backup(
     monkeypatch.setattr(create, "CONCURRENT", 1)
     monkeypatch.setattr(create, "PASSES_MAX", 2)
     monkeypatch.setattr(create, "_back_up_shard", read_and_delete)
+    monkeypatch.setattr(BackupNodeClient, "read_log", report_gap)
     await back_up_and_restore(old, new, tmp_path)
     assert [each.account_id async for each in new.list_accounts()] == ["carl"]
     assert "was deleted during the backup" in caplog.text
