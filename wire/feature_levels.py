@@ -102,6 +102,8 @@ WEB_SESSIONS = 5
 NODE_WEIGHTS = 6
 # On a full disk, bodies have a short grace period, and a shortened undelete window is retroactive.
 EARLY_PURGE = 6
+# A shard records the jumps of its clock, and can rewind it.
+CLOCK_JUMPS = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -236,6 +238,12 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.UndeleteMessages.ignore_quota": IGNORE_QUOTA,
+        "mailraft.internal.v1.Command.adjust_clock": CLOCK_JUMPS,
+        "mailraft.internal.v1.MetaCommand.adjust_clock": CLOCK_JUMPS,
+        "mailraft.internal.v1.ClockHistoryRecord": CLOCK_JUMPS,
+        "mailraft.internal.v1.ClockRecord.request_floor_ms": CLOCK_JUMPS,
+        "mailraft.internal.v1.ExpungedRecord.postponed_ms": CLOCK_JUMPS,
+        "mailraft.internal.v1.ClockService.RewindClocks": CLOCK_JUMPS,
         "mailraft.internal.v1.ColdCommand.renew_claim": COLD_CLAIMS,
         "mailraft.internal.v1.ColdCommand.begin_detach": COLD_CLAIMS,
         "mailraft.internal.v1.ColdCommand.finish_detach": COLD_CLAIMS,
@@ -253,6 +261,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ArchivePositionsRecord": "older nodes ignore its local key",
         "mailraft.internal.v1.AppendReply.batching": "older nodes send the commit index promptly",
         "mailraft.internal.v1.AppendReply.apply_backlog": "older nodes choose a target without it",
+        "mailraft.internal.v1.ReportResponse.clocks": "older controllers raise no alarm for it",
         "mailraft.internal.v1.Heartbeat.agreed_ms": "older nodes use their own clock",
         "mailraft.internal.v1.LedGroup.follower": "older nodes make no promise",
         "mailraft.internal.v1.LedGroup.lease_number": "older nodes make no promise",
