@@ -35,6 +35,8 @@ ATTEMPT_TIMEOUT_S = 3.0
 RETRY_DELAY_S = 0.2
 FINISHED = (job_pb2.JOB_STATE_SUCCEEDED, job_pb2.JOB_STATE_FAILED, job_pb2.JOB_STATE_CANCELLED)
 _PAGE_SIZE = 1_000
+_NO_RESPONSE = (errors.UnavailableError, errors.TimedOutError)
+_LEADER_ELSEWHERE = (errors.NotLeaderError, errors.NoLeaderError, errors.QuorumUnavailableError)
 
 Response = TypeVar("Response")
 Request = TypeVar("Request", bound=Message)
@@ -67,7 +69,8 @@ class AdminClient:
 
     def set_fallbacks(self, fallbacks: Sequence[str]) -> None:
         """Replace the servers that are tried when the current one becomes unavailable."""
-        self._next_addresses = itertools.cycle((*fallbacks, self._address))
+        self._servers = (*fallbacks, self._address)
+        self._next_addresses = itertools.cycle(self._servers)
 
     async def __aenter__(self) -> Self:
         return self
@@ -279,35 +282,57 @@ class AdminClient:
         request: Message,
     ) -> Response:
         """Make an RPC, and retry it after temporary errors until the deadline."""
-        deadline, address = time.monotonic() + self._deadline_s, self._address
+        deadline = time.monotonic() + self._deadline_s
+        address = self._address
+        tried: set[str] = set()
+        silent: set[str] = set()
         while True:
             call = method(self._channels.get(address))
-            remaining_s = deadline - time.monotonic()
+            started = time.monotonic()
+            timeout_s = max(0.1, min(deadline - started, ATTEMPT_TIMEOUT_S))
             try:
-                return await call(request, timeout=max(0.1, min(remaining_s, ATTEMPT_TIMEOUT_S)))
+                return await call(request, timeout=timeout_s)
             except grpc.aio.AioRpcError as error:
                 failure = errors.from_rpc_error(error)
             if not _is_retryable(failure):
                 raise failure
+            tried.add(address)
+            if isinstance(failure, _NO_RESPONSE) and not failure.reason:
+                if not silent and set(self._servers) != {address}:
+                    # One hung server must not use up the time in which another could respond.
+                    deadline += time.monotonic() - started
+                silent.add(address)
+                if address == self._address:
+                    self._address = next(self._next_addresses)
             if time.monotonic() + RETRY_DELAY_S > deadline:
                 raise _explain_timeout(failure, self._deadline_s)
-            is_silent = isinstance(failure, errors.UnavailableError | errors.TimedOutError)
-            if address == self._address and is_silent and not failure.reason:
-                self._address = next(self._next_addresses)
-            address = await self._choose_next_address(failure)
+            address = self._address
+            is_for_map = isinstance(request, cluster_pb2.GetClusterMapRequest)
+            if isinstance(failure, _LEADER_ELSEWHERE) and not is_for_map:
+                address = await self._choose_meta_member(failure, tried, silent)
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _choose_next_address(self, failure: errors.MailraftError) -> str:
-        """Return the address for the next attempt.
+    async def _choose_meta_member(
+        self, failure: errors.MailraftError, tried: set[str], silent: set[str]
+    ) -> str:
+        """Return the address at which to look for the leader of the meta group next.
 
-        A router forwards calls to the leader itself, but a node only identifies the leader in its
-        error.
+        A router forwards calls to the leader itself, but a node only names the leader in its error.
+        A node that is cut off from the leader names none, and one outside the meta group may name a
+        member that is down, so the other members are asked too.
         """
+        cluster_map = await self.map()
+        addresses = {node.id: node.address for node in cluster_map.nodes}
+        hinted = None
         if isinstance(failure.detail, error_pb2.NotLeader):
-            for node in (await self.map()).nodes:
-                if node.id == failure.detail.leader_node_id:
-                    return node.address
-        return self._address
+            hinted = addresses.get(failure.detail.leader_node_id)
+        if hinted is not None and hinted not in silent:
+            return hinted
+        members = (addresses[each.node_id] for each in cluster_map.meta.replicas)
+        if untried := [each for each in members if each not in tried]:
+            return untried[0]
+        tried.intersection_update(silent)
+        return hinted or self._address
 
 
 def _is_retryable(error: errors.MailraftError) -> bool:
