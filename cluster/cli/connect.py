@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, cast
 
@@ -74,8 +74,10 @@ class ClusterConnection:
         return Insecure() if self.certs is None else Credentials(self.certs, self.name)
 
     def client(self) -> AsyncClient:
+        """Return a client that calls the nodes, or the target if it reaches none of them."""
         from mailraft.client import AsyncClient
         from mailraft.client.calls import CLUSTER_DEFAULT
+        from mailraft.cluster.cli.reachability import are_nodes_hidden
 
         return AsyncClient(
             (self.target, *self.fallbacks),
@@ -83,6 +85,7 @@ class ClusterConnection:
             name=self.name,
             insecure=self.certs is None,
             deadline_s=DEADLINE_S,
+            direct=not are_nodes_hidden(self.target, self.credentials),
             # Each command has a new session, which could miss what the last command wrote.
             reads={"consistency": cast("Consistency", CLUSTER_DEFAULT)},
         )
@@ -111,10 +114,10 @@ def resolve_connection(
         server = running.router.address
         insecure = insecure or not running.certs
         certs = certs or running.certs_folder(LOCAL_DIRECTORY)
-    server, *others = _order_servers(_parse_servers(server, insecure))
+    server, *others = _parse_servers(server, insecure)
     fallbacks += others
     if insecure:
-        return ClusterConnection(server, None, name, tuple(fallbacks))
+        return _choose_target(ClusterConnection(server, None, name, tuple(fallbacks)))
     directory = certs or LOCAL_DIRECTORY / "certs"
     if directory.suffix == ".pem":  # An explicit certificate overrides the default for the role.
         directory, name = directory.parent, directory.stem
@@ -125,7 +128,7 @@ def resolve_connection(
                 "specify a certificate with --certs FOLDER/NAME.pem, or create one: "
                 "mailraft certs init",
             )
-    return ClusterConnection(server, directory, name, tuple(fallbacks))
+    return _choose_target(ClusterConnection(server, directory, name, tuple(fallbacks)))
 
 
 def find_recipient_delimiter() -> RecipientDelimiter:
@@ -173,14 +176,18 @@ def _parse_servers(text: str, insecure: bool) -> list[str]:
     return addresses
 
 
-def _order_servers(addresses: list[str]) -> list[str]:
-    """Return the addresses, starting with one that accepts connections if there is one."""
-    if len(addresses) == 1:
-        return addresses
-    from mailraft.cluster.setup.running_cluster import find_listening_address
+def _choose_target(connection: ClusterConnection) -> ClusterConnection:
+    """Return the connection with a server that responds as its target, if there is one."""
+    if not connection.fallbacks:
+        return connection
+    from mailraft.cluster.ops.server_choice import find_responding_address
 
-    listening = find_listening_address(addresses)
-    return sorted(addresses, key=lambda each: each != listening)
+    addresses = [connection.target, *connection.fallbacks]
+    target = find_responding_address(addresses, connection.credentials) or connection.target
+    index = addresses.index(target)
+    return replace(
+        connection, target=target, fallbacks=(*addresses[index + 1 :], *addresses[:index])
+    )
 
 
 def _list_nodes(directory: SetupDirectory) -> list[str]:

@@ -7,8 +7,11 @@ from __future__ import annotations
 import socket
 import time
 
+import grpc
+
 from mailraft.cluster.errors import CertificateError, UnreachableError
-from mailraft.wire.credentials import AnyCredentials
+from mailraft.cluster.ops.server_choice import PARALLEL_CONNECTIONS, find_listening_address
+from mailraft.wire.credentials import AnyCredentials, open_sync_channel
 from mailraft.wire.errors import FailedPreconditionError
 from mailraft.wire.probe import WrongServerError, probe_server
 
@@ -42,6 +45,28 @@ def check(address: str, credentials: AnyCredentials) -> None:
             if time.monotonic() + RETRY_DELAY_S > deadline_s or isinstance(error, socket.gaierror):
                 raise _build_unreachable_error(address, error) from None
         time.sleep(RETRY_DELAY_S)
+
+
+def are_nodes_hidden(address: str, credentials: AnyCredentials) -> bool:
+    """Return whether a server responds, while this machine cannot connect to its cluster's nodes.
+
+    That is the case behind a port forward or a load balancer.
+    """
+    from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
+
+    with open_sync_channel(address, credentials) as channel:
+        stub = cluster_pb2_grpc.ClusterServiceStub(channel)
+        try:
+            response = stub.GetClusterMap(
+                cluster_pb2.GetClusterMapRequest(), timeout=CONNECT_TIMEOUT_S
+            )
+        except grpc.RpcError:
+            return False  # The command's own call reports the cause.
+    removed = cluster_pb2.NODE_STATE_REMOVED
+    nodes = [each.address for each in response.map.nodes if each.state != removed]
+    if not nodes or address in nodes:
+        return False
+    return find_listening_address(nodes[:PARALLEL_CONNECTIONS]) is None
 
 
 def _build_unreachable_error(address: str, error: OSError) -> UnreachableError:

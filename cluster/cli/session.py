@@ -32,7 +32,7 @@ from mailraft.cluster.cli.output import (
     report_errors,
 )
 from mailraft.cluster.cli.quantities import make_duration_parser
-from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError
+from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError, UnreachableError
 from mailraft.common.progress import show_steps
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from mailraft.cluster.ops.operator import AdminClient
     from mailraft.cluster.ops.status import ClusterStatus
     from mailraft.v1 import job_pb2
+    from mailraft.wire.credentials import AnyCredentials
 
 JOB_DEADLINE_S = 3600.0
 
@@ -113,6 +114,20 @@ class CommandSession:
         """
         reachability.check(self.connection.target, self.connection.credentials)
         return self.connection
+
+    @cached_property
+    def node_credentials(self) -> AnyCredentials:
+        """The credentials for calls that no router forwards.
+
+        Raises UnreachableError if this machine cannot connect to any node.
+        """
+        connection = self.checked_connection
+        if reachability.are_nodes_hidden(connection.target, connection.credentials):
+            raise UnreachableError(
+                f"this command must connect to the nodes, but only {connection.target} is reachable",
+                "run it on a machine that reaches the addresses in `mailraft node list`",
+            )
+        return connection.credentials
 
     @cached_property
     def client(self) -> AsyncClient:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
 
+from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.ports import to_local_address
+from mailraft.cluster.errors import MapFileError
 from mailraft.cluster.ops.nodes import NodePool, NodeResponses, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.process.settings import GatewaySettings, ServerSettings
+from mailraft.cluster.setup.membership import list_members
 from mailraft.v1 import admin_pb2, cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, InsecureAddressError
 from mailraft.wire.errors import MailraftError
@@ -33,7 +37,12 @@ def check_cluster(host: DiagnosedHost) -> Iterator[Finding]:
     if cluster_map is None:
         for address, error in errors.items():
             yield Finding.failed(address, f"the server does not respond: {error}", _NETWORK_ADVICE)
-        return
+        # The rest of the cluster can still be checked if this host's only node hangs.
+        peers = [each for each in _list_mapped_nodes(host) if each not in servers]
+        server, cluster_map, _ = asyncio.run(_fetch_map(peers, credentials))
+        if cluster_map is None:
+            return
+        errors.clear()
     known = {node.address for node in cluster_map.nodes}
     for gateway in host.select(GatewaySettings):
         for address in errors.keys() & set(gateway.settings.servers) - known:
@@ -53,6 +62,14 @@ def list_servers(host: DiagnosedHost) -> list[str]:
     ]
     own = [to_local_address(each.settings.listen_address) for each in host.select(ServerSettings)]
     return list(dict.fromkeys([*gateways, *own]))
+
+
+def _list_mapped_nodes(host: DiagnosedHost) -> list[str]:
+    """Return the addresses of the nodes in the map file of a node or router of this host."""
+    for process in host.select(ServerSettings):
+        with suppress(MapFileError):  # The check of the settings reports it.
+            return [each.address for each in list_members(mapfile.load(process.settings.map_file))]
+    return []
 
 
 async def _fetch_map(

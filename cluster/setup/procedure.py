@@ -205,7 +205,11 @@ class _Setup:
         if address is None:
             self._connection_problem = "no node accepts connections"
             return None
-        cluster = RunningCluster(address, Credentials(self._certs, "admin"), saved.cluster_id)
+        others = [
+            each.address for each in membership.list_members(saved) if each.address != address
+        ]
+        credentials = Credentials(self._certs, "admin")
+        cluster = RunningCluster(address, credentials, saved.cluster_id, others)
         try:
             current, self._status = cluster.fetch_state()
         except errors.MailraftError as error:

@@ -3,44 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import MapFileError
 from mailraft.cluster.ops.operator import AdminClient
+from mailraft.cluster.ops.server_choice import find_listening_address
 from mailraft.cluster.ops.status import ClusterStatus
 from mailraft.cluster.setup.membership import list_members
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Credentials
 
-CONNECT_TIMEOUT_S = 2.0
-PARALLEL_CONNECTIONS = 16
-
 
 def find_listening_node(cluster_map: cluster_pb2.ClusterMap) -> str | None:
-    """Return the address of the first node that accepts connections, if there is one."""
+    """Return the address of a node that accepts connections, if there is one."""
     return find_listening_address([each.address for each in list_members(cluster_map)])
-
-
-def find_listening_address(addresses: list[str]) -> str | None:
-    """Return the first address at which a server accepts connections, if there is one."""
-    if _accepts_connections(addresses[0]):
-        return addresses[0]
-    with ThreadPoolExecutor(PARALLEL_CONNECTIONS) as pool:
-        results = zip(addresses[1:], pool.map(_accepts_connections, addresses[1:]), strict=True)
-        return next((address for address, is_listening in results if is_listening), None)
-
-
-def _accepts_connections(address: str) -> bool:
-    try:
-        socket.create_connection(split_address(address), CONNECT_TIMEOUT_S).close()
-    except OSError:
-        return False
-    return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,10 +28,11 @@ class RunningCluster:
     address: str
     credentials: Credentials
     cluster_id: str
+    fallbacks: Sequence[str] = ()
 
     def fetch_state(self) -> tuple[cluster_pb2.ClusterMap, ClusterStatus]:
         async def fetch() -> tuple[cluster_pb2.ClusterMap, ClusterStatus]:
-            async with AdminClient(self.address, self.credentials) as admin:
+            async with self._connect() as admin:
                 return await self._fetch_map(admin), ClusterStatus(await admin.status())
 
         return asyncio.run(fetch())
@@ -62,7 +41,7 @@ class RunningCluster:
         """Register nodes, and return the map that contains them. The call is idempotent."""
 
         async def add() -> cluster_pb2.ClusterMap:
-            async with AdminClient(self.address, self.credentials) as admin:
+            async with self._connect() as admin:
                 for node in nodes:
                     request = cluster_pb2.Node(
                         name=node.name,
@@ -75,6 +54,9 @@ class RunningCluster:
                 return await self._fetch_map(admin)
 
         return asyncio.run(add())
+
+    def _connect(self) -> AdminClient:
+        return AdminClient(self.address, self.credentials, fallbacks=self.fallbacks)
 
     async def _fetch_map(self, admin: AdminClient) -> cluster_pb2.ClusterMap:
         cluster_map = await admin.newest_map()

@@ -147,7 +147,10 @@ async def _query_cluster(connection: ClusterConnection) -> dict[str, Any]:
         return MessageToDict(message, preserving_proto_field_name=True)
 
     async with AdminClient(
-        connection.target, connection.credentials, deadline_s=QUERY_TIMEOUT_S
+        connection.target,
+        connection.credentials,
+        deadline_s=QUERY_TIMEOUT_S,
+        fallbacks=connection.fallbacks,
     ) as operator:
 
         async def status() -> dict[str, Any]:

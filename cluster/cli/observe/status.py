@@ -105,8 +105,9 @@ def version(output: OutputOption = Output.TABLE) -> None:
 
 async def _fetch_status(session: CommandSession) -> ClusterStatus:
     """Fetch the cluster status. This works even while the meta group has no leader."""
+    connection = session.checked_connection
     return await fetch_cluster_status(
-        session.checked_connection.target, session.checked_connection.credentials
+        connection.target, connection.credentials, connection.fallbacks
     )
 
 

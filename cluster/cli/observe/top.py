@@ -119,10 +119,12 @@ async def _take_snapshot(
     from mailraft.wire import errors
 
     cluster, after = await asyncio.gather(
-        fetch_cluster_status(connection.target, connection.credentials),
+        fetch_cluster_status(connection.target, connection.credentials, connection.fallbacks),
         scrape_all(metrics.values()),
     )
-    async with AdminClient(connection.target, connection.credentials, deadline_s=2.0) as operator:
+    async with AdminClient(
+        connection.target, connection.credentials, deadline_s=2.0, fallbacks=connection.fallbacks
+    ) as operator:
         try:
             jobs = await operator.jobs(open_only=True)
             dominant = await operator.list_dominant_accounts()

@@ -1,0 +1,60 @@
+"""Chooses one of several servers, without waiting for those that are down or hang."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import suppress
+
+from mailraft.cluster.control.topology.addresses import split_address
+from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.errors import MailraftError
+from mailraft.wire.probe import probe_server
+
+CONNECT_TIMEOUT_S = 2.0
+HEAD_START_S = 0.3
+PARALLEL_CONNECTIONS = 16
+
+
+def find_listening_address(addresses: list[str]) -> str | None:
+    """Return an address at which a server accepts connections, preferably the first."""
+    return _find_address(addresses, _accepts_connections)
+
+
+def find_responding_address(addresses: list[str], credentials: AnyCredentials) -> str | None:
+    """Return the address of a server that completes a handshake, or else of one that listens.
+
+    The kernel still accepts connections for a process that hangs.
+    """
+
+    def responds(address: str) -> bool:
+        try:
+            probe_server(address, credentials)
+        except (OSError, MailraftError):
+            return False
+        return True
+
+    return _find_address(addresses, responds) or find_listening_address(addresses)
+
+
+def _find_address(addresses: list[str], passes: Callable[[str], bool]) -> str | None:
+    """Return the first address to pass a test. The others start if the first one is slow."""
+    pool = ThreadPoolExecutor(PARALLEL_CONNECTIONS)
+    try:
+        first = pool.submit(passes, addresses[0])
+        with suppress(TimeoutError):
+            if first.result(HEAD_START_S):
+                return addresses[0]
+        tests = {first: addresses[0]} | {pool.submit(passes, each): each for each in addresses[1:]}
+        return next((tests[each] for each in as_completed(tests) if each.result()), None)
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _accepts_connections(address: str) -> bool:
+    try:
+        socket.create_connection(split_address(address), CONNECT_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True
