@@ -10,6 +10,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from mailraft.internal.v1 import backup_status_pb2 as _backup_status_pb2
+from mailraft.internal.v1 import clock_pb2 as _clock_pb2
 from mailraft.internal.v1 import raft_pb2 as _raft_pb2
 from mailraft.internal.v1 import split_pb2 as _split_pb2
 import builtins as _builtins
@@ -69,6 +70,7 @@ class ReportResponse(_message.Message):
     COLD_SHARED_SHARDS_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_TIME_MS_FIELD_NUMBER: _builtins.int
     BACKUP_STATUS_FIELD_NUMBER: _builtins.int
+    CLOCKS_FIELD_NUMBER: _builtins.int
     DISK_RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     DISK_LIVE_BYTES_FIELD_NUMBER: _builtins.int
     DISK_DEVICE_FIELD_NUMBER: _builtins.int
@@ -136,6 +138,8 @@ class ReportResponse(_message.Message):
     def backup_status(self) -> _backup_status_pb2.BackupStatus:
         """Absent if no backup service has ever reported to the node."""
 
+    @_builtins.property
+    def clocks(self) -> _clock_pb2.ClockReport: ...
     def __init__(
         self,
         *,
@@ -162,14 +166,15 @@ class ReportResponse(_message.Message):
         cold_shared_shards: _abc.Iterable[_builtins.int] | None = ...,
         last_backup_time_ms: _builtins.int = ...,
         backup_status: _backup_status_pb2.BackupStatus | None = ...,
+        clocks: _clock_pb2.ClockReport | None = ...,
         disk_reserve_bytes: _builtins.int | None = ...,
         disk_live_bytes: _builtins.int = ...,
         disk_device: _builtins.int = ...,
         disk_reclaiming: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "disk_reserve_bytes", b"disk_reserve_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "clocks", b"clocks", "disk_reserve_bytes", b"disk_reserve_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_reserve_bytes: _TypeAlias = _typing.Literal["disk_reserve_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_reserve_bytes: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes"]  # noqa: Y015

@@ -11,6 +11,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.internal.v1 import clock_pb2 as _clock_pb2
 from mailraft.internal.v1 import command_pb2 as _command_pb2
 from mailraft.v1 import admin_pb2 as _admin_pb2
 from mailraft.v1 import cluster_pb2 as _cluster_pb2
@@ -74,6 +75,7 @@ class MetaCommand(_message.Message):
     ENABLE_LEVEL_FIELD_NUMBER: _builtins.int
     RECORD_FORCED_FIELD_NUMBER: _builtins.int
     RECORD_SPLIT_FIELD_NUMBER: _builtins.int
+    ADJUST_CLOCK_FIELD_NUMBER: _builtins.int
     SET_NODE_WEIGHT_FIELD_NUMBER: _builtins.int
     time_ms: _builtins.int
     """The proposer's wall-clock time in milliseconds since the Unix epoch. The command is applied at
@@ -110,6 +112,8 @@ class MetaCommand(_message.Message):
     @_builtins.property
     def record_split(self) -> Global___RecordShard: ...
     @_builtins.property
+    def adjust_clock(self) -> _clock_pb2.AdjustClock: ...
+    @_builtins.property
     def set_node_weight(self) -> Global___SetNodeWeight: ...
     def __init__(
         self,
@@ -129,13 +133,14 @@ class MetaCommand(_message.Message):
         enable_level: Global___EnableLevel | None = ...,
         record_forced: Global___RecordShard | None = ...,
         record_split: Global___RecordShard | None = ...,
+        adjust_clock: _clock_pb2.AdjustClock | None = ...,
         set_node_weight: Global___SetNodeWeight | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "request_id", b"request_id", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "adjust_clock", b"adjust_clock", "admit_node", b"admit_node", "advance_job", b"advance_job", "begin_job", b"begin_job", "bootstrap", b"bootstrap", "change_settings", b"change_settings", "describe_node", b"describe_node", "enable_level", b"enable_level", "fingerprint", b"fingerprint", "if_epoch", b"if_epoch", "record_forced", b"record_forced", "record_shard", b"record_shard", "record_split", b"record_split", "request_id", b"request_id", "set_node_state", b"set_node_state", "set_node_weight", b"set_node_weight", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split", "set_node_weight"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["bootstrap", "admit_node", "set_node_state", "record_shard", "begin_job", "advance_job", "change_settings", "describe_node", "enable_level", "record_forced", "record_split", "adjust_clock", "set_node_weight"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 

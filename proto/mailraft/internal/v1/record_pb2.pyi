@@ -635,13 +635,18 @@ class ClockRecord(_message.Message):
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     OLDEST_BUCKET_FIELD_NUMBER: _builtins.int
     REQUEST_COUNT_FIELD_NUMBER: _builtins.int
+    REQUEST_FLOOR_MS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     clock_ms: _builtins.int
-    """The highest time of any applied command. It never decreases."""
+    """The highest time of any applied command. Only an AdjustClock command decreases it."""
     oldest_bucket: _builtins.int
-    """Request buckets below this number have been removed."""
+    """Request buckets below this number have left the deduplication window."""
     request_count: _builtins.int
     """The number of request records in all buckets, except those from before a ResetRequestCount."""
+    request_floor_ms: _builtins.int
+    """Request IDs before this time are rejected, because their replies were removed before a rewind.
+    It is 0 once they have left the deduplication window.
+    """
     def __init__(
         self,
         *,
@@ -649,10 +654,11 @@ class ClockRecord(_message.Message):
         clock_ms: _builtins.int = ...,
         oldest_bucket: _builtins.int = ...,
         request_count: _builtins.int = ...,
+        request_floor_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "format", b"format", "oldest_bucket", b"oldest_bucket", "request_count", b"request_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "format", b"format", "oldest_bucket", b"oldest_bucket", "request_count", b"request_count", "request_floor_ms", b"request_floor_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -872,11 +878,14 @@ class ExpungedRecord(_message.Message):
     EXPUNGED_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     MODSEQ_FIELD_NUMBER: _builtins.int
+    POSTPONED_MS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     expunged_ms: _builtins.int
     expires_ms: _builtins.int
     modseq: _builtins.int
     """The MODSEQ of the change that expunged the message."""
+    postponed_ms: _builtins.int
+    """The part of `expires_ms` that was added because the clock jumped during the undelete window."""
     @_builtins.property
     def message(self) -> Global___MessageRecord:
         """The message with its last memberships. It still holds references to its body and its thread
@@ -891,10 +900,11 @@ class ExpungedRecord(_message.Message):
         expunged_ms: _builtins.int = ...,
         expires_ms: _builtins.int = ...,
         modseq: _builtins.int = ...,
+        postponed_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "expunged_ms", b"expunged_ms", "format", b"format", "message", b"message", "modseq", b"modseq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "expunged_ms", b"expunged_ms", "format", b"format", "message", b"message", "modseq", b"modseq", "postponed_ms", b"postponed_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
