@@ -65,6 +65,7 @@ from mailraft.node.common.throttle import BackgroundBudget, Throttle
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
 from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.engine.archive_holds import ArchiveHolds
 from mailraft.node.engine.disk_space import (
     DiskReserve,
     DiskSpace,
@@ -102,8 +103,11 @@ from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.dropped_replicas import DroppedReplicaReclaimer
+from mailraft.node.runtime.erasure_schedule import ErasureScheduler
+from mailraft.node.runtime.full_disk_purge import FullDiskPurger
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
+from mailraft.node.runtime.log_expiry import LogExpiry
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.splitter import Splitter
 from mailraft.node.runtime.witness_disk import check_witness_space, declare_log_compaction
@@ -248,7 +252,9 @@ class NodeServer:
                 files.on_damage(FileDamagedError(str(error)))
                 raise
             # Create the components that detect and repair damage.
-            self.digest_exchange = DigestExchange(maps, runtime, hosting, self._channels, metrics)
+            self.digest_exchange = DigestExchange(
+                maps, runtime, hosting, self._channels, metrics, self.archive_holds
+            )
             self._copies = KeptCopies(directory)
             self._repairs = RepairManager(
                 directory, maps, runtime, hosting, self.digest_exchange, self._copies, files
@@ -276,6 +282,11 @@ class NodeServer:
     def name_pointers(self) -> NamePointers:
         """The pointers that find the names of accounts and aliases in any spelling."""
         return NamePointers(self, self.cluster, self._channels, Throttle(self.budget))
+
+    @cached_property
+    def archive_holds(self) -> ArchiveHolds:
+        """The log entries that are kept for the backup service."""
+        return ArchiveHolds(self._store, now_s)
 
     def _new_search_index(self, metrics: NodeMetrics) -> SearchIndex:
         options = self._options
@@ -311,6 +322,7 @@ class NodeServer:
             self.cold_access,
             channels=self._channels,
             reserve=self._options.reserve,
+            holds=self.archive_holds,
             metrics=metrics.cold,
             throttle=Throttle(self.budget),
             replicas=self.replicas,
@@ -424,20 +436,49 @@ class NodeServer:
         yield self.search_index.declare_task()
         yield self.table_saver.declare_task()
         yield cold.monitor.declare_task()
-        yield Housekeeper(
+        housekeeper = Housekeeper(
             maintained,
             now_s=self.now_s,
             stamp_ms=self.stamp_ms,
             settle=self.settle,
             feature_level=lambda: self.cluster.feature_level,
             policy=self.policy,
-        ).declare_task()
+        )
+        yield housekeeper.declare_task()
+        yield from self._declare_purge_tasks(housekeeper)
         reparser = Reparser(self, maintained, Throttle(self.budget), self._metrics.rederived)
         yield reparser.declare_task()
         if self.cold_access.is_configured:
             yield self.cold.scheduler.declare_task()
             yield self.cold.claims.declare_task(self.cold.context, maintained)
         yield self.cold.reclaimer.declare_task()
+
+    def _declare_purge_tasks(self, housekeeper: Housekeeper) -> Iterable[BackgroundTask]:
+        """Declare the tasks that remove deleted mail from the state, the logs and the files."""
+        yield FullDiskPurger(
+            self._list_full_shards,
+            propose=housekeeper.propose,
+            stamp_ms=self.stamp_ms,
+            policy=self.policy,
+            throttle=Throttle(self.budget),
+        ).declare_task()
+        yield LogExpiry(
+            self._runtime,
+            self.replicas,
+            self.archive_holds,
+            wall_ms=self.wall_ms,
+            is_disk_full=lambda: self._space.full,
+            are_peers_serving=self.digest_exchange.are_peers_serving,
+        ).declare_task()
+        yield ErasureScheduler(self._store, self.wall_ms, lambda: self._space.full).declare_task()
+
+    def _list_full_shards(self) -> Iterable[Replica]:
+        if self.cluster.feature_level < feature_levels.EARLY_PURGE:
+            return
+        for replica in self._replicas_to_maintain():
+            members = self._runtime.host.configuration(replica.group)
+            if members and replica.leadership.leading and self._space.is_any_full(members.voters):
+                yield replica
 
     async def stop(self, grace_s: float) -> None:
         """Transfer leadership away, finish running calls within `grace_s`, then flush and close."""
@@ -631,7 +672,7 @@ class NodeServer:
                 runtime,
                 self.budget,
                 self.cold_access,
-                hold_log=self.cold.reclaimer.hold_log,
+                hold_log=self.archive_holds.record_read,
                 tokens=StoreTokens(options.data_dir),
                 last_backup=last_backup,
                 on_log_read=self._metrics.backup_log_read.set_to_current_time,

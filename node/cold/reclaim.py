@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.consensus.messages import ReleaseLog
+from mailraft.node.engine.archive_holds import SHORT_HOLD_S, ArchiveHolds
 from mailraft.node.engine.disk_space import GARBAGE_RATIO
 from mailraft.node.mailstore.cold import rows
 from mailraft.node.mailstore.splits import ownership
@@ -28,8 +29,6 @@ from mailraft.node.runtime.pruned_shards import PruningMonitor
 # An entry is released one round after it was seen, so that a follower that lags slightly needs no
 # snapshot. Only a recall, a restore or a split releases such recent entries.
 ROUND_S = 10.0
-# The entries that `backup stream` has not read are kept for this long after its last request.
-HOLD_S = 600.0
 # The pause after a garbage collection is at least this many times its duration.
 PAUSE_FACTOR = 5
 
@@ -37,11 +36,13 @@ PAUSE_FACTOR = 5
 class Reclaimer:
     """Compacts the logs past cold bodies, and then collects the garbage in the blob files."""
 
-    def __init__(self, runtime: Runtime, replicas: Callable[[], Iterable[Replica]]) -> None:
+    def __init__(
+        self, runtime: Runtime, replicas: Callable[[], Iterable[Replica]], holds: ArchiveHolds
+    ) -> None:
         self._runtime, self._replicas = runtime, replicas
         self._pruning = PruningMonitor(runtime.store)
         self._releasable: dict[GroupId, int] = {}
-        self._holds: dict[GroupId, tuple[int, float]] = {}  # The index, and the end of the hold.
+        self._holds = holds
         # The base of the log and the size of the cold bodies, at the last garbage collection.
         self._collected: dict[GroupId, tuple[int, int]] = {}
         self._collect_at_s = now_s() + ROUND_S
@@ -61,10 +62,6 @@ class Reclaimer:
         if start_s >= self._collect_at_s and not await self.collect_garbage():
             self._collect_at_s = now_s() + PAUSE_FACTOR * (now_s() - start_s)
 
-    def hold_log(self, group: GroupId, index: int) -> None:
-        """Record that a backup stream needs the entries after `index`. Log limits still apply."""
-        self._holds[group] = index, now_s() + HOLD_S
-
     def release_logs(self) -> None:
         """Have each log compacted through the entries that the last call found releasable."""
         earlier, self._releasable = self._releasable, {}
@@ -76,9 +73,7 @@ class Reclaimer:
                 ownership.read_split(replica.view).split_index,
             )
             index = min(index, earlier.get(replica.group, 0))
-            held_index, until_s = self._holds.get(replica.group, (0, 0.0))
-            if now_s() < until_s:
-                index = min(index, held_index)
+            index = self._holds.limit(replica.group, index, SHORT_HOLD_S)
             if index > self._runtime.store.log_range(replica.group)[0]:
                 self._runtime.submit(ReleaseLog(replica.group, index))
         self._pruning.check(self._list_running())

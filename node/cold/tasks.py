@@ -17,6 +17,7 @@ from mailraft.node.cold.worker_thread import WorkerThread
 from mailraft.node.common.interfaces import ClusterView, Configuration, GroupId
 from mailraft.node.common.metrics import ColdMetrics
 from mailraft.node.common.throttle import Throttle
+from mailraft.node.engine.archive_holds import ArchiveHolds
 from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
@@ -42,6 +43,7 @@ class ColdTasks:
         *,
         channels: ChannelCache,
         reserve: DiskReserve,
+        holds: ArchiveHolds,
         metrics: ColdMetrics,
         throttle: Throttle,
         replicas: Callable[[], Iterable[Replica]],
@@ -77,7 +79,7 @@ class ColdTasks:
             pace=lambda size_bytes, bodies: throttle.pace(size_bytes, bodies, BODIES_PER_S),
         )
         self.scheduler = ColdScheduler(self.context, maintained)
-        self.reclaimer = Reclaimer(runtime, replicas)
+        self.reclaimer = Reclaimer(runtime, replicas, holds)
 
     def close(self) -> None:
         for thread in self._threads:

@@ -52,7 +52,8 @@ def _adds_mailbox(command: command_pb2.Command) -> bool:
 
 
 def _adds_copies(command: command_pb2.Command) -> bool:
-    return command.copy_messages.duplicate
+    # A client without MOVE copies to the Trash, which may exceed the quota for the same reason.
+    return command.copy_messages.duplicate and not command.copy_messages.exceed_quota
 
 
 # Each action with FULL_DISK_INSPECT has a rule, which returns whether the command adds data.

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from mailraft.node.engine.errors import FileDamagedError
+from mailraft.node.engine.file_layout import FileLayout
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +155,21 @@ class Backend(Protocol):
 
         The call blocks on the disk, and raises DiskError.
         """
+
+    def rewrite_range(self, family: str, start: bytes, end: bytes) -> None:
+        """Like `compact_range`, but also rewrite the last level where nothing is merged into it."""
+
+    def rewrite_blob_files(self, count: int) -> bool:
+        """Rewrite up to `count` of the oldest blob files, and return False if none fits the disk.
+
+        The call blocks on the disk, and raises DiskError.
+        """
+
+    def read_layout(self, family: str) -> FileLayout:
+        """Return the current files of a column family."""
+
+    def shares_files(self) -> bool:
+        """Return whether a checkpoint links to the files, so that rewriting them frees nothing."""
 
     def flush_memtables(self) -> None:
         """Write the memtables to tables. The call blocks on the disk, and raises DiskError."""

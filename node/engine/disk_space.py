@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
-from mailraft.node.common.interfaces import ReplicaId, get_node_number
+from mailraft.node.common.interfaces import ReplicaId, get_node_number, is_witness
 from mailraft.node.engine.admission import adds_data
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.wire import errors
@@ -87,6 +87,11 @@ class DiskSpace:
             log.warning("the disk is %.0f %% full", 100 * usage.used_ratio)
         self._warned = warn
         self.on_update(usage.free_bytes, reserve_bytes)
+
+    def is_any_full(self, voters: Sequence[ReplicaId]) -> bool:
+        """Return whether this disk, or that of a voter that is not a witness, is full."""
+        nodes = {get_node_number(each) for each in voters if not is_witness(each)}
+        return self.full or not nodes.isdisjoint(self._full_peers())
 
     def admit(self, command: command_pb2.Command, voters: Sequence[ReplicaId]) -> None:
         """Check that there is enough disk space for a leader to propose a command to `voters`.

@@ -25,6 +25,7 @@ class GroupState:
     applied: AppliedPosition
     marks: tuple[AppliedPosition, ...] = ()
     keeps_bodies: bool = False  # See NodeStore.keep_bodies.
+    has_deleted_body: bool = False  # This describes one batch of writes, so it is not copied.
 
     @property
     def state_prefix(self) -> bytes:

@@ -25,6 +25,8 @@ U16, U32, U64 = struct.Struct(">H"), struct.Struct(">I"), struct.Struct(">Q")
 # ---- meta ----------------------------------------------------------------------------------------
 
 NODE = b"node"
+ERASURE_RECORD = b"erasure"
+ARCHIVE_POSITIONS = b"archive"
 
 
 def group_record(group: int) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import (
@@ -92,6 +92,18 @@ class GroupLog:
         if data is None:
             raise records.log_corrupt_error(self._group, index, "the entry is missing")
         return records.parse_entry(self._group, index, data).term
+
+    def scan_commands(self, first: int) -> Iterator[bytes]:
+        """Yield the payloads of the COMMAND entries from `first` on, without reading any body.
+
+        Like `term`, it does not verify the checksums of the entries.
+        """
+        start = keys.log_entry(self._group, first)
+        end = keys.log_entry(self._group, self._groups[self._group].last_index + 1)
+        for key, data in self._backend.scan(keys.LOG, start, end):
+            record = records.parse_entry(self._group, keys.log_index(key), data)
+            if int(record.kind) == EntryKind.COMMAND:
+                yield record.payload
 
     def _decode_entry(self, state: GroupState, index: int, data: bytes) -> Entry:
         record = records.parse_entry(self._group, index, data)

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import repeat
 from pathlib import Path
+from stat import S_ISREG
 from typing import Final, cast
 
 from rocksdict import (  # noqa: TID251
@@ -45,6 +46,7 @@ from mailraft.node.engine.errors import (
     StoreClosedError,
     StoreLockedError,
 )
+from mailraft.node.engine.file_layout import FileLayout, parse_layout
 from mailraft.node.engine.files.data_directory import check_manifest
 from mailraft.node.engine.options import (
     StoreOptions,
@@ -58,6 +60,9 @@ INCOMING_DIRECTORY = "incoming"  # Holds the tables of a snapshot that is being 
 # The number of blob files that one step of collect_garbage() rewrites. Until it ends, a step needs
 # as much extra space as these files hold, new bodies wait in level 0, and close() blocks.
 FILES_PER_STEP: Final = 8
+# Each step also rewrites all tables that refer to bodies. In a large store, it therefore takes more
+# files, up to this many times the size of those tables.
+STEP_TABLE_FACTOR: Final = 4
 # One step of evict_cached_blocks() frees this much, which is about a thousand blocks.
 EVICTION_STEP_BYTES: Final = 4 * 1024 * 1024
 
@@ -307,6 +312,45 @@ class RocksBackend:
             except Exception as error:
                 raise self._on_write_error("compact", error) from error
 
+    def rewrite_range(self, family: str, start: bytes, end: bytes) -> None:
+        with self._collecting:
+            self._require_db()
+            last_level = BottommostLevelCompaction.force_optimized()
+            before = self._read_layout(family).select_last_level(start, end)
+            try:
+                _compact(self._families[family], last_level, start, end)
+            except Exception as error:
+                raise self._on_write_error("compact", error) from error
+            # RocksDB's C API does not return the status of a compaction.
+            remaining = {each.number for each in self._read_layout(family).tables}
+            if any(each.number in remaining for each in before):
+                raise DiskError(f"RocksDB did not rewrite a table; see {self._path / 'LOG'}")
+
+    def rewrite_blob_files(self, count: int) -> bool:
+        with self._collecting:
+            self._require_db()
+            try:
+                # Otherwise the compaction of each level would rewrite further files.
+                _compact(self._families[keys.BODY], BottommostLevelCompaction.skip())
+                return self._rewrite_blob_files(count)
+            except Exception as error:
+                raise self._on_write_error("collect garbage", error) from error
+
+    def read_layout(self, family: str) -> FileLayout:
+        with self._collecting:
+            self._require_db()
+            return self._read_layout(family)
+
+    def _read_layout(self, family: str) -> FileLayout:
+        description = self._families[family].property_value("rocksdb.sstables")
+        if description is None:
+            raise DiskError("RocksDB does not describe its files")
+        return parse_layout(description)
+
+    def shares_files(self) -> bool:
+        statuses = map(_stat_or_none, self._path.iterdir())
+        return any(each.st_nlink > 1 and S_ISREG(each.st_mode) for each in statuses if each)
+
     def flush_memtables(self) -> None:
         with self._collecting:
             if self._db is None:
@@ -338,32 +382,34 @@ class RocksBackend:
         RocksDB copies the live bodies of the oldest blob files into new files, so successive steps
         reach every file.
         """
-        bodies = self._families[keys.BODY]
-
-        def size_bytes(name: str) -> int:
-            return bodies.property_int_value(f"rocksdb.{name}") or 0
-
         # A deleted body counts as garbage only after compaction has merged it with its tombstone.
-        _compact(bodies, BottommostLevelCompaction.skip())
+        _compact(self._families[keys.BODY], BottommostLevelCompaction.skip())
         # The size of the live files, including their garbage.
-        live_bytes = size_bytes("live-blob-file-size")
-        if size_bytes("live-blob-file-garbage-size") <= share * live_bytes:
+        live_bytes = self._read_body_size("live-blob-file-size")
+        if self._read_body_size("live-blob-file-garbage-size") <= share * live_bytes:
             return False
-        blob_stats = [
-            status for each in self._path.glob("*.blob") if (status := _stat_or_none(each))
-        ]
-        if any(each.st_nlink > 1 for each in blob_stats):
-            # A checkpoint shares these files, so rewriting them would use space without freeing
-            # any.
-            return False
+        return not self.shares_files() and self._rewrite_blob_files(FILES_PER_STEP)
+
+    def _read_body_size(self, name: str) -> int:
+        return self._families[keys.BODY].property_int_value(f"rocksdb.{name}") or 0
+
+    def _rewrite_blob_files(self, files_max: int) -> bool:
+        bodies = self._families[keys.BODY]
+        layout = self._read_layout(keys.BODY)
+        if not layout.blob_files:
+            return True
         # Files replaced by earlier steps occupy space for as long as a scan is reading them.
-        replaced_bytes = size_bytes("total-blob-file-size") - live_bytes
+        live_bytes = self._read_body_size("live-blob-file-size")
+        replaced_bytes = self._read_body_size("total-blob-file-size") - live_bytes
         usable_bytes = self.usage().free_bytes // 2 - replaced_bytes
-        files = min(FILES_PER_STEP, usable_bytes // max(each.st_size for each in blob_stats))
-        if files <= 0:
+        worthwhile = layout.count_oldest_within(STEP_TABLE_FACTOR * layout.table_bytes)
+        files = min(
+            files_max, max(FILES_PER_STEP, worthwhile), layout.count_oldest_within(usable_bytes)
+        )
+        if not files:
             return False
         # RocksDB rounds down, so add half a file to avoid selecting one file too few.
-        cutoff = min(1.0, (files + 0.5) / len(blob_stats))
+        cutoff = min(1.0, (files + 0.5) / len(layout.blob_files))
         bodies.set_options(
             {
                 "enable_blob_garbage_collection": "true",
@@ -374,6 +420,9 @@ class RocksBackend:
             _compact(bodies, BottommostLevelCompaction.force_optimized())
         finally:
             bodies.set_options({"enable_blob_garbage_collection": "false"})
+        remaining = {each.number for each in self._read_layout(keys.BODY).blob_files}
+        if layout.blob_files[0].number in remaining:
+            raise DiskError(f"RocksDB did not rewrite a blob file; see {self._path / 'LOG'}")
         return True
 
     def statistics(self, names: Sequence[str]) -> dict[str, dict[str, int]]:

@@ -28,6 +28,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, DiskUsage, Watermark, WriteBatchBuilder
+from mailraft.node.engine.erasure import StoreEraser
 from mailraft.node.engine.errors import (
     CorruptionError,
     DiskError,
@@ -68,6 +69,8 @@ class NodeStore:
         self._groups: dict[GroupId, GroupState] = {}
         self._generations = Generations(backend)
         self.forks = Forks(backend, self._generations, self._state, self._write)
+        self.eraser = StoreEraser(backend)
+        self._has_deleted_body = False
         self._failed: DiskError | None = None
         self._owner = StoreIdentity("", 0)
 
@@ -393,6 +396,7 @@ class NodeStore:
             self._generations.update_cache(state, applying.effects)
         for group, state in changed.items():  # tidy: a plain dict
             earlier, self._groups[group] = self._groups[group], state
+            self._has_deleted_body |= state.has_deleted_body
             before = earlier.metadata
             if before.generation != state.metadata.generation:
                 failpoints.hit("snapshot.after_flip")
@@ -538,6 +542,23 @@ class NodeStore:
         batch = self._backend.batch()
         for marker in markers:
             batch.delete(keys.META, marker)
+        self._write(batch)
+        self._has_deleted_body = True  # Garbage collection leaves a small fraction in the files.
+
+    def take_deletion_flag(self) -> bool:
+        """Return whether a body was deleted since the last call."""
+        has_deleted_body = self._has_deleted_body
+        self._has_deleted_body = False
+        return has_deleted_body
+
+    def read_local_record(self, key: bytes) -> bytes:
+        """Return a record that belongs to this node and to no group, or b"" if it is missing."""
+        return self._backend.get(keys.META, key) or b""
+
+    def write_local_record(self, key: bytes, value: bytes) -> None:
+        """Store a record for `read_local_record`. It becomes durable with the next flush."""
+        batch = self._backend.batch()
+        batch.put(keys.META, key, value)
         self._write(batch)
 
     def flush_memtables(self) -> None:

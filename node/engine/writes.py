@@ -208,6 +208,7 @@ def _write_effects(
                 pass
             case DeleteBody(index, ordinal) if index <= state.metadata.base.index:
                 batch.delete(keys.BODY, _body_key(state, index, ordinal))
+                state.has_deleted_body = True
             case DeleteBody(index, ordinal):
                 batch.put(keys.STATE, prefix + keys.dead_body(index, ordinal), b"")
             case RestoreBody():
@@ -265,6 +266,7 @@ def _discard_witness_log(batch: WriteBatchBuilder, state: GroupState, write: Dis
     batch.delete_range(
         keys.BODY, keys.body(group, generation, first), keys.body(group, generation, end)
     )
+    state.has_deleted_body = True
     put_group(batch, state)
 
 
@@ -296,6 +298,9 @@ def _install(state: GroupState, write: InstallSnapshot, stored: AppliedPosition 
     )
     state.last_index = base.index
     state.applied, state.marks = stored, ()
+    # Erasure also moves the bodies of the snapshot from its tables to blob files, without which
+    # deleting one of them would need more working space than a full disk has.
+    state.has_deleted_body = True
 
 
 def _replace_replica_id(state: GroupState, write: ReplaceReplicaId) -> None:
@@ -330,6 +335,7 @@ def _drop_dead_bodies(backend: Backend, batch: WriteBatchBuilder, state: GroupSt
     for key, _ in backend.scan(keys.STATE, prefix + start, prefix + end):
         if not state.keeps_bodies:
             batch.delete(keys.BODY, _body_key(state, *keys.parse_dead_body(key)))
+            state.has_deleted_body = True
         batch.delete(keys.STATE, key)
 
 

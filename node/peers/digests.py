@@ -5,6 +5,8 @@ group's voters quarantines itself, just like one with a corrupt log. Every node 
 in its log, metrics and status. If no majority agrees, for example because only two replicas can be
 compared, no replica is quarantined: the correct state is unknown, and the shard would lose its
 quorum. A witness has no digests, so two full replicas that differ are reported but not quarantined.
+
+The responses also tell how far the backup service has read each log.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ from mailraft.node.common.interfaces import (
     is_witness,
 )
 from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.engine.archive_holds import ArchiveHolds
 from mailraft.node.peers.agreement import Digests, compare
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
@@ -54,7 +57,9 @@ class DigestExchange:
         hosting: ReplicaManager,
         channels: ChannelCache,
         metrics: NodeMetrics,
+        holds: ArchiveHolds,
     ) -> None:
+        self._holds = holds
         self._view, self._hosting, self._channels, self._metrics = view, hosting, channels, metrics
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._differing: dict[GroupId, frozenset[ReplicaId]] = {}
@@ -87,6 +92,11 @@ class DigestExchange:
         """
         return self._serving.get(group, frozenset()) - self.differing(group)
 
+    def are_peers_serving(self, group: GroupId) -> bool:
+        """Return whether all remote replicas of a group were serving at the last query."""
+        peers = {each for each in self._members(group) if get_node_number(each) != self._view.node}
+        return peers <= self.list_serving_peers(group)
+
     def is_served(self, group: GroupId) -> bool:
         """Return whether a majority of a group's voters were serving on other nodes when last
         queried.
@@ -116,7 +126,12 @@ class DigestExchange:
                 or self._is_rejoining_beside_witness(group)
             ):
                 continue
-            item = response.replicas.add(group=group, replica=replica.replica, diverged=quarantined)
+            item = response.replicas.add(
+                group=group,
+                replica=replica.replica,
+                diverged=quarantined,
+                archive=self._holds.build_report(group),
+            )
             if not item.diverged:
                 for index, digest in self.digests(group):
                     item.digests.add(index=index, digest=digest)
@@ -150,6 +165,8 @@ class DigestExchange:
             [self._query_peer(peer, groups_by_node[peer.node]) for peer in peers]
         ):
             for each in replicas:
+                if each.HasField("archive"):
+                    self._holds.adopt(each.archive)
                 if each.diverged:
                     quarantined.setdefault(each.group, set()).add(each.replica)
                 else:

@@ -95,7 +95,7 @@ class Housekeeper:
                 if scan.pending:
                     command = command_pb2.Command(time_ms=now_ms, expire_messages=scan.pending[-1])
                     # After a split, the command is rejected and the child's leader takes over.
-                    if not (await self._propose(replica, command)).chore.more:
+                    if not (await self.propose(replica, command)).chore.more:
                         scan.pending.pop()
                 return not scan.is_finished
         except errors.MailraftError as error:
@@ -126,14 +126,15 @@ class Housekeeper:
             return command_pb2.Command(reset_request_count=command_pb2.ResetRequestCount())
         return next(iter(task_queue.list_due_commands(replica.view, now_ms, 1)), None)
 
-    async def _propose(self, replica: Replica, command: command_pb2.Command) -> command_pb2.Reply:
+    async def propose(self, replica: Replica, command: command_pb2.Command) -> command_pb2.Reply:
+        """Add the cluster's settings to a maintenance command, and return its reply."""
         self._settle(command)
         result = await replica.propose(command, deadline_s=self._now_s() + STEP_DEADLINE_S)
         assert isinstance(result.reply, command_pb2.Reply)
         return result.reply
 
     async def _step(self, replica: Replica, command: command_pb2.Command) -> bool:
-        reply = await self._propose(replica, command)
+        reply = await self.propose(replica, command)
         if reply.WhichOneof("outcome") == "refusal":
             # This is not expected to happen. Returning False prevents a busy loop.
             log.error(

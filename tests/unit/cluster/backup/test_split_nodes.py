@@ -125,7 +125,7 @@ async def test_inherited_cold_bodies_are_backed_up_and_repaired(
 ):
     """The repair has only the backup and the log of the parent. The restore outlasts a split."""
     expected, cluster_id = await cluster.list_mail(HIGH), cluster.map.cluster_id
-    cluster.node.cold.reclaimer.hold_log(1, keys.INDEX_END)
+    cluster.node.archive_holds.record_read(1, keys.INDEX_END)
     await cluster.move_all()
     await split_shard(cluster)
     other = DirectoryStore(tmp_path / "other", create=True)

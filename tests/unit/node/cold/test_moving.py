@@ -198,7 +198,7 @@ async def test_the_log_is_kept_for_a_backup_stream(cluster: ColdCluster) -> None
     await cluster.add_mail(3)
     positions, reclaimer = sorted(cluster.list_local_bodies()), cluster.node.cold.reclaimer
     await cluster.shard.move_now(positions)
-    reclaimer.hold_log(SHARD, positions[0][0])
+    cluster.node.archive_holds.record_read(SHARD, positions[0][0])
     for _ in range(2):
         reclaimer.release_logs()
     await cluster.mail.create_account("bob")  # The node handles the release before this write.

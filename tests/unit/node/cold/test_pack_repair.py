@@ -150,7 +150,7 @@ async def test_lost_packs_are_restored_from_backups_and_the_log(
     await archiver.begin()
     await store_messages(cluster.mail, messages[20:])
     await archiver.step()
-    cluster.node.cold.reclaimer.hold_log(SHARD, keys.INDEX_END)  # The stream has ended.
+    cluster.node.archive_holds.record_read(SHARD, keys.INDEX_END)  # The stream has ended.
     before = cluster.list_local_bodies()
     await cluster.move_all()
     cluster.objects.clear()

@@ -91,7 +91,7 @@ async def test_the_disk_space_of_pruned_mail_returns(tmp_path: Path) -> None:
         for account in ACCOUNTS:
             await cluster.add_mail(5, account=account, size_bytes=size_bytes)
         store.flush_memtables()
-        reclaimer.hold_log(1, 1)
+        node.archive_holds.record_read(1, 1)
         await split_and_prune(cluster)
 
         def count_bodies() -> int:
@@ -101,7 +101,7 @@ async def test_the_disk_space_of_pruned_mail_returns(tmp_path: Path) -> None:
         for _ in range(3):
             assert count_bodies() == 15
             assert await dropped_replicas.reclaim_once(store)
-        reclaimer.hold_log(1, cluster.replica.applied_index)
+        node.archive_holds.record_read(1, cluster.replica.applied_index)
         await wait_until(lambda: count_bodies() == 10)
         assert await dropped_replicas.reclaim_once(store)
         assert 10 * size_bytes < measure_bytes(tmp_path / "n1") < 11 * size_bytes

@@ -105,14 +105,16 @@ def test_no_step_uses_more_space_than_is_free(
     store: NodeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a nearly full disk a collection step rewrites fewer files, or none."""
-    largest = max(blobs(tmp_path).values())
-    delete(store, *INDEXES[::2])
-    monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, largest))
-    assert not store.collect_garbage(SHARE)
-    monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, 3 * largest))
     before = blobs(tmp_path)
+    oldest = before[min(before)]
+    delete(store, *INDEXES[::2])
+    monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, oldest // 2))
+    assert not store.collect_garbage(SHARE)
+    free_bytes = 3 * oldest // 2  # Only the live half of a file needs space.
+    monkeypatch.setattr(store._backend, "usage", lambda: DiskUsage(1 << 30, free_bytes))
     assert store.collect_garbage(SHARE)
-    assert 0 < len(before.keys() - blobs(tmp_path).keys()) <= 2
+    after = blobs(tmp_path)
+    assert 0 < sum(after[each] for each in after.keys() - before.keys()) <= free_bytes // 2
 
 
 def test_a_long_scan_does_not_fill_the_disk(
