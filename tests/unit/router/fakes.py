@@ -135,7 +135,8 @@ class FakeNode:
 
     def _record_call(self, each: ApiMethod, context: Any) -> None:
         self.calls[each.name] += 1
-        self.deadlines_s.append(context.time_remaining() or 0.0)
+        if each.name != "GetClusterMap":  # A router checks its readiness with this call.
+            self.deadlines_s.append(context.time_remaining() or 0.0)
         self.metadata.append(dict(context.invocation_metadata()))
 
     async def _respond(self, each: ApiMethod, request: Any) -> Any:
