@@ -25,6 +25,7 @@ __all__ = [
     "MapFileError",
     "NotConfirmedError",
     "NotReadyError",
+    "SecondClusterError",
     "SettingsError",
     "TooOldError",
     "UnreachableError",
@@ -50,6 +51,13 @@ class TooOldError(MapFileError):
             f"only up to level {feature_levels.LEVEL}",
             f"install {feature_levels.get_first_release(feature_level)} or newer (docs/upgrade.md)",
         )
+
+
+class SecondClusterError(ClusterError):
+    """A node would serve as a cluster of its own. A restart does not help."""
+
+    exit_code = ExitCode.USAGE
+    reason = "SECOND_CLUSTER"
 
 
 class NotConfirmedError(ClusterError):

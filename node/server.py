@@ -88,6 +88,7 @@ from mailraft.node.peers.service import PeerService
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.peers.snapshot_sender import SnapshotSender
 from mailraft.node.peers.streams import PeerStreams
+from mailraft.node.peers.unknown_callers import UnknownCallers
 from mailraft.node.query_index.cache import QUERY_CACHE_BYTES_DEFAULT, QueryCache
 from mailraft.node.query_index.saver import TABLES_DIRECTORY, TableSaver
 from mailraft.node.query_index.table_files import TableFiles
@@ -729,6 +730,13 @@ class NodeServer:
         """Return this node's full replicas of mail shards, which excludes the meta group."""
         replicas = self._runtime.replicas.items()
         return [each for group, each in replicas if group != META_GROUP and not each.is_witness]
+
+    @property
+    def unknown_callers(self) -> UnknownCallers:
+        return self._frames.unknown_callers
+
+    def list_sole_groups(self) -> dict[GroupId, int]:
+        return self._hosting.list_sole_groups()
 
     def witnesses(self) -> Iterable[Replica]:
         return [each for each in self._runtime.replicas.values() if each.is_witness]

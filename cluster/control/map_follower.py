@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import grpc
@@ -17,7 +17,6 @@ from mailraft.cluster.control.metagroup import MetaGroup
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import MapFileError, TooOldError
 from mailraft.node.common.background import BackgroundTask, OnFailure
-from mailraft.node.common.interfaces import Peer
 from mailraft.node.common.timer import NodeTimer
 from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 from mailraft.wire.credentials import AnyCredentials, open_channel
@@ -64,23 +63,34 @@ class MapFollower:
             ),
         ]
 
-    async def catch_up(self) -> None:
-        """Install the newest map that any other node has.
+    async def catch_up(self, more_addresses: Iterable[str] = ()) -> bool:
+        """Install the newest map that any other node has, and return whether one has responded.
 
-        Call this once, before the node serves.
-
-        While this node was down, it may have been abandoned in a forced recovery. Nodes that do not
-        respond promptly are skipped.
+        Call this before the node serves. While it was down, it may have been abandoned in a forced
+        recovery.
         """
-        others = [peer for peer in self._maps.peers() if peer.node != self._maps.node]
-        maps = await asyncio.gather(*(self._fetch_map(peer) for peer in others))
-        received = [each for each in maps if each is not None]
+        others = [peer.address for peer in self._maps.peers() if peer.node != self._maps.node]
+        received = await self.fetch_maps({*others, *more_addresses}, known_epoch=self._maps.epoch)
         if received:
             self._install(max(received, key=lambda each: each.epoch))
+        return bool(received)
 
-    async def _fetch_map(self, peer: Peer) -> cluster_pb2.ClusterMap | None:
-        request = cluster_pb2.GetClusterMapRequest(known_epoch=self._maps.epoch)
-        async with open_channel(peer.address, self._credentials) as channel:
+    async def fetch_maps(
+        self, addresses: Iterable[str], *, known_epoch: int
+    ) -> list[cluster_pb2.ClusterMap]:
+        """Return the maps of those nodes that belong to this cluster and respond promptly."""
+        calls = (self._fetch_map(each, known_epoch) for each in addresses if each)
+        maps = await asyncio.gather(*calls)
+        cluster_id = self._maps.cluster_id
+        return [each for each in maps if each is not None and each.cluster_id == cluster_id]
+
+    async def _fetch_map(self, address: str, known_epoch: int) -> cluster_pb2.ClusterMap | None:
+        request = cluster_pb2.GetClusterMapRequest(known_epoch=known_epoch)
+        try:
+            channel = open_channel(address, self._credentials)
+        except ValueError:  # An unknown caller can name any address.
+            return None
+        async with channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             try:
                 response = await stub.GetClusterMap(request, timeout=CATCH_UP_S)

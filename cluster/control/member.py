@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
+from mailraft.cluster.control import startup
 from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import Controller
 from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.meta.machine import MetaStateMachine
 from mailraft.cluster.control.metagroup import MetaGroup
+from mailraft.cluster.control.second_cluster import SecondClusterGuard
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import TooOldError
 from mailraft.node.runtime.loop import now_s
@@ -53,7 +55,10 @@ class ClusterMember:
     If the node is removed from the cluster, `failed` completes without an exception.
     """
 
-    def __init__(self, options: NodeOptions, maps: ClusterMaps) -> None:
+    def __init__(
+        self, options: NodeOptions, maps: ClusterMaps, initial_cluster_state: str = "new"
+    ) -> None:
+        self._initial_cluster_state = initial_cluster_state
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._options, self._maps = options, maps
         self._node: NodeServer | None = None  # None until the map has caught up.
@@ -68,12 +73,13 @@ class ClusterMember:
     async def start(self) -> str:
         maps, credentials = self._maps, self._options.credentials
         follower = MapFollower(maps, credentials, on_exit=self._exit)
-        await follower.catch_up()
+        await startup.find_cluster(self._options, maps, follower, self._initial_cluster_state)
         if self.failed.done():  # The node was removed or is too old, so it must not serve.
             return self._options.listen_address
-        node = self._node = NodeServer(
-            options=self._options, maps=maps, meta=MetaStateMachine(), failed=self.failed
-        )
+        with startup.rejoin_if_signaled(self._options, maps):
+            node = self._node = NodeServer(
+                options=self._options, maps=maps, meta=MetaStateMachine(), failed=self.failed
+            )
         meta = MetaGroup(maps, lambda: node.meta, stamp_ms=node.stamp_ms)
         controller = self._controller = Controller(maps, meta, credentials, now_s=now_s)
         jobs = JobHandlers(meta, controller, now_s=now_s)
@@ -87,6 +93,10 @@ class ClusterMember:
             node.start_task(task)
         node.start_task(controller.declare_task())
         node.start_task(node.name_pointers.declare_task())
+        guard = SecondClusterGuard(
+            self._options.data_dir, maps, follower, node.unknown_callers, node.list_sole_groups
+        )
+        node.start_task(guard.declare_task())
         return address
 
     async def stop(self, grace_s: float) -> None:

@@ -243,14 +243,18 @@ class LocalCluster:
         self.cold_settings = cold_storage.prepare_settings(
             self.folder, self.options.cold_url, self.options.cold_key_file
         )
+        is_new = not (self.folder / "map.json").exists()
         router_port = self._prepare_map()
         self.router_address = f"{ports.LOOPBACK}:{router_port}"
         if not self.options.insecure:
             authority.ensure(self.folder / "certs", authority.list_required_names(self.nodes))
         self._node_pool = self._create_node_pool()
         for node in filter(self._has_data_directory, self.nodes):
-            self._nodes[node] = self._make_node(node)
-            self._nodes[node].start()
+            child = self._nodes[node] = self._make_node(node)
+            # Only the very first start need not listen for the nodes of an existing cluster.
+            child.settings["initial_cluster_state"] = "new" if is_new else "auto"
+            child.start()
+            del child.settings["initial_cluster_state"]
         self._router = self._make_router()
         self._router.start()
         if self.options.imap_port is not None or self.options.lmtp_port is not None:

@@ -256,7 +256,7 @@ def _build_node(settings: NodeSettings, account_key: bytes) -> ManagedServer:
     maps = ClusterMaps.open(
         settings.map_file, settings.node, settings.data_dir, reach=settings.reach
     )
-    return ClusterMember(options, maps)
+    return ClusterMember(options, maps, settings.initial_cluster_state)
 
 
 class _RouterProcess:

@@ -352,6 +352,17 @@ class NodeStore:
         """Return whether a group's replica has been quarantined."""
         return self._state(group).metadata.diverged
 
+    def mark_lost(self, group: GroupId) -> None:
+        """Make a replica rejoin with the data that it has, because its later writes are lost.
+
+        Its fork is dropped, because the child may have voted too. The mark becomes durable with
+        the next flush.
+        """
+        self.forks.drop(group)
+        state = self._state(group).copy()
+        state.metadata = replace(state.metadata, rejoining=True, lost=True)
+        self._put(state)
+
     def quarantine(self, group: GroupId) -> None:
         """Mark a group's replica as quarantined, so that `load` rejects it from now on.
 

@@ -42,7 +42,7 @@ def check_caller(view: ClusterView, caller: PeerIdentity, names: Sequence[bytes]
 
     `names` are the common names in the caller's certificate, or None without TLS.
     """
-    return check_addressing(view, caller) or _check_certificate_name(caller, names)
+    return check_addressing(view, caller) or check_certificate_name(caller, names)
 
 
 def get_certificate_names(context: grpc.aio.ServicerContext[Any, Any]) -> list[bytes] | None:
@@ -51,7 +51,8 @@ def get_certificate_names(context: grpc.aio.ServicerContext[Any, Any]) -> list[b
     return None if names is None else list(names)
 
 
-def _check_certificate_name(caller: PeerIdentity, names: Sequence[bytes] | None) -> str:
+def check_certificate_name(caller: PeerIdentity, names: Sequence[bytes] | None) -> str:
+    """Return the reason why a certificate is not that of the calling node, or "" if it is."""
     if names is not None and list(names) != [f"node-{caller.from_node}".encode()]:
         return f"the client certificate is not that of node {caller.from_node}"
     return ""
@@ -74,7 +75,7 @@ async def require_caller_certificate(
     routers. Without TLS (--insecure, loopback only) there are no names, and every caller is
     trusted.
     """
-    if reason := _check_certificate_name(caller, get_certificate_names(context)):
+    if reason := check_certificate_name(caller, get_certificate_names(context)):
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
 
 

@@ -12,6 +12,7 @@ from mailraft.node.common.interfaces import ClusterView
 from mailraft.node.consensus.messages import FrameReceived
 from mailraft.node.peers.clocks import PeerClocks
 from mailraft.node.peers.identity import check_caller, describe_too_old
+from mailraft.node.peers.unknown_callers import UnknownCallers
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import feature_levels
 
@@ -64,6 +65,7 @@ class FrameReceiver:
         self.runtime = runtime
         self._view, self._clocks, self._on_hello = view, clocks, on_hello
         self._sessions = _Sessions()
+        self.unknown_callers = UnknownCallers(view)
 
     def admit(
         self, first: raft_pb2.ExchangeRequest | None, names: Sequence[bytes] | None
@@ -79,6 +81,7 @@ class FrameReceiver:
             )
         hello = first.hello
         if reason := check_caller(self._view, hello, names):
+            self.unknown_callers.record(hello, names)
             raise HelloRejectedError(grpc.StatusCode.PERMISSION_DENIED, reason)
         level = hello.feature_level or feature_levels.FIRST
         if level < self._view.feature_level:

@@ -116,6 +116,15 @@ class ReplicaManager:
         if self.pending_removal.isdisjoint(placed):
             self._mark_adopted()
 
+    def list_sole_groups(self) -> dict[GroupId, int]:
+        """Return the configuration version of each group that this node leads as its only voter."""
+        versions = {}
+        for group, replica in self._replicas.items():
+            configuration = self._host.configuration(group) if replica.leadership.leading else None
+            if configuration is not None and configuration.voters == (replica.replica,):
+                versions[group] = configuration.version
+        return versions
+
     def force(self, group: GroupId) -> Configuration:
         """Make the local replica the only voter of its group (see consensus/forcing.py).
 
@@ -307,6 +316,9 @@ class ReplicaManager:
             not self._view.is_new(replica) and (group, replica) not in self._pending_creation
         )
         self._pending_creation.discard((group, replica))
+        if replica in configuration.voters and not self._view.is_split_off(group):
+            # A new replica begins as a learner, so this one has existed, and the saved map is old.
+            rejoining = True
         lost = rejoining and self._rebuilds
         if self._view.is_split_off(group) and replica in configuration.voters:
             # Such voters could otherwise elect a leader that lacks the mail from before the split.

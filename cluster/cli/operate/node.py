@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.cli.operate.rejoin import rejoin
 from mailraft.cluster.cli.output import Output
 from mailraft.cluster.cli.session import (
     JOB_DEADLINE_S,
@@ -46,6 +47,9 @@ def node(
         raise typer.BadParameter(
             "this option cannot be combined with a subcommand", param_hint="--config"
         )
+
+
+app.command()(rejoin)
 
 
 @app.command("list")

@@ -108,6 +108,15 @@ class ClusterMaps:
         self._changed = asyncio.Event()
         return True
 
+    @property
+    def has_saved_copy(self) -> bool:
+        """Whether the data directory records which replicas this node has already seen."""
+        return self._adopted_replica_ids is not None
+
+    def forget_saved_copy(self) -> None:
+        """Treat every replica in the map as one that may have existed on this node before."""
+        self._adopted_replica_ids = None
+
     # ---- Maps ------------------------------------------------------------------------------------
 
     def current(self) -> cluster_pb2.ClusterMap:

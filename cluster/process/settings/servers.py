@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Self
+from typing import Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -123,6 +123,12 @@ class NodeSettings(ServerSettings):
     auto_rebalance: bool = False
     """Start a rebalance automatically if this node has no replicas yet, or if it can hold a replica
     of a shard that has too few. Otherwise, a new node waits for `mailraft rebalance start`.
+    """
+    initial_cluster_state: Literal["auto", "new", "existing"] = "auto"
+    """What a node with an empty data directory does if no other node responds.
+
+    With `existing`, it never serves. With `new`, it starts from `map_file` at once. With `auto`, it
+    first listens for four seconds, and joins the nodes of its cluster that call it.
     """
     native_core: bool = True
     """Use the native core, if a C++ compiler was present during installation.
