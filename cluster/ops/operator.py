@@ -122,6 +122,15 @@ class AdminClient:
         request = self._prepare_mutation(admin_pb2.UndrainNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).UndrainNode, request)).node
 
+    async def set_weight(
+        self, node: int, weight_milli: int, *, validate: bool = False
+    ) -> cluster_pb2.Node:
+        """Change a node's share of the replicas, in thousandths of the default share."""
+        await self._require_level(feature_levels.NODE_WEIGHTS)
+        request = admin_pb2.SetNodeWeightRequest(node_id=node, weight_milli=weight_milli)
+        request = self._prepare_mutation(request, validate)
+        return (await self._call(lambda to: _Admin(to).SetNodeWeight, request)).node
+
     async def decommission(self, node: int, *, validate: bool = False) -> job_pb2.Job:
         request = self._prepare_mutation(admin_pb2.DecommissionNodeRequest(node_id=node), validate)
         return (await self._call(lambda to: _Admin(to).DecommissionNode, request)).job

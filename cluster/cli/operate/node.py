@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -340,6 +341,38 @@ async def undrain(
     session.print_result(
         f"{undrained.name} active",
         {"node": undrained.id, "name": undrained.name, "state": "active"},
+        dry=dry_run,
+    )
+
+
+@app.command("set-weight")
+@admin_command
+async def set_weight(
+    session: CommandSession,
+    node: NodeArgument,
+    weight: Annotated[
+        float,
+        typer.Argument(
+            metavar="WEIGHT", min=0.001, max=100, help="Share of replicas, relative to other nodes."
+        ),
+    ],
+    dry_run: DryRunOption = False,
+) -> None:
+    """Change a node's share of the replicas.
+
+    Replicas move with the next rebalance. To take all of them off a node, decommission it.
+
+    Example: mailraft node set-weight n3 0.5
+    """
+    if math.isnan(weight):
+        raise typer.BadParameter("it must be a number from 0.001 to 100", param_hint="WEIGHT")
+    before = (await session.fetch_status()).node(node).node
+    after = await session.operator.set_weight(before.id, round(weight * 1000), validate=dry_run)
+    old_weight = before.weight_milli / 1000
+    new_weight = after.weight_milli / 1000
+    session.print_result(
+        f"{after.name} weight {old_weight:g}→{new_weight:g}",
+        {"node": after.id, "name": after.name, "weight_before": old_weight, "weight": new_weight},
         dry=dry_run,
     )
 

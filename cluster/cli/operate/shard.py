@@ -21,6 +21,7 @@ from mailraft.cluster.cli.session import (
 from mailraft.cluster.errors import ExitCode, NotReadyError
 from mailraft.cluster.ops.status import ClusterStatus, ResourceNotFoundError
 from mailraft.v1 import cluster_pb2, job_pb2
+from mailraft.wire import errors
 
 app = typer.Typer(
     help="Shards: list, show, move, split, transfer-leader.",
@@ -182,12 +183,22 @@ async def split(
     """Give half of a shard's mail to a new shard on the same nodes.
 
     The shard stays available. Each of its nodes needs free space for a copy of it. The job can be
-    cancelled until the copies are complete. Shards cannot be merged again.
+    cancelled until the copies are complete. Shards cannot be merged again. While the shard has an
+    unfinished split, the command reports that job and starts no other.
 
     Example: mailraft shard split s17 --wait
     """
     size_bytes = (await session.fetch_status()).shard(shard).size_bytes
-    job = await session.operator.split(shard, validate=dry_run)
+    try:
+        job = await session.operator.split(shard, validate=dry_run)
+        outcome = "started"
+    except errors.JobConflictError:
+        jobs = await session.operator.jobs(open_only=True)
+        splits = [each for each in jobs if _is_splitting(each, shard)]
+        if not splits:
+            raise
+        job = splits[0]
+        outcome = "is already running"
     description = describe.describe_split(job.spec.split)
     document = {
         "shard": shard,
@@ -206,7 +217,12 @@ async def split(
             f"{description} in {elapsed_s:.1f} s", {**document, "took_s": elapsed_s}
         )
     else:
-        session.print_result(f"{description} started: job {job.id}", document)
+        session.print_result(f"{description} {outcome}: job {job.id}", document)
+
+
+def _is_splitting(job: job_pb2.Job, shard: int) -> bool:
+    is_split = job.spec.HasField("split") and job.spec.split.shard == shard
+    return is_split and job.state != job_pb2.JOB_STATE_CANCELLING
 
 
 @app.command("transfer-leader")

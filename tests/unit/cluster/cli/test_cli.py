@@ -78,6 +78,7 @@ COMMANDS = [
     ("node", "remove"),
     ("node", "status"),
     ("node", "undrain"),
+    ("node", "set-weight"),
     ("rebalance", "limit"),
     ("rebalance", "pause"),
     ("rebalance", "plan"),
