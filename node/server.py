@@ -213,7 +213,9 @@ class NodeServer:
             host = RaftHost(maps.node, seed=secrets.randbits(64), settings=options.consensus)
             self._metrics = metrics = _new_metrics(options.registry)
             self.cold_reader = ColdReader(self.cold_access, metrics.cold, now_s)
-            self._runtime = runtime = Runtime(self._store, host, options.consensus, metrics)
+            self._runtime = runtime = Runtime(
+                self._store, host, options.consensus, metrics, options.reserve
+            )
             resources.callback(runtime.close)
             # Create the components that communicate with peers.
             self.timer, self._lag = runtime.timer, runtime.timer.lag
@@ -274,7 +276,6 @@ class NodeServer:
             self._runtime,
             Throttle(self.budget),
             stamp_ms=self.stamp_ms,
-            has_disk_space=lambda: not self._space.full,
         )
         self._hosting.on_split_changed = splitter.wake
         return splitter
@@ -642,6 +643,7 @@ class NodeServer:
             splitter=self.splitter,
             version=self._version,
             auto_rebalance=self._options.auto_rebalance,
+            disk_device=options.data_dir.stat().st_dev,
             last_backup=last_backup,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self.budget, self.pack_scrub)

@@ -355,6 +355,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.ReplicaReport.copy": "the controller also watches the free space",
         "mailraft.internal.v1.SnapshotOffer.size_bytes": "the receiver also checks each pack",
         "mailraft.internal.v1.InstallSnapshotResponse.lacks_space": "older nodes retry sooner",
+        "mailraft.internal.v1.ReplicaProgress.is_copying": "a learner is promoted sooner",
         "mailraft.internal.v1.ReplicaReport.sizes": "an older controller ignores it",
         "mailraft.internal.v1.ReplicaReport.writes": "an older controller ignores it",
         "mailraft.internal.v1.ReplicaReport.writes_per_s": "an older controller ignores it",

@@ -14,6 +14,7 @@ import grpc
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
 from mailraft.node.admin.cold_storage import ColdState
 from mailraft.node.admin.last_backup import LastBackupTime
+from mailraft.node.admin.replica_sizes import estimate_replica_sizes, measure_live_bytes
 from mailraft.node.admin.sizes import ShardSizes
 from mailraft.node.admin.write_rates import WriteRates
 from mailraft.node.common.interfaces import META_GROUP, ClusterView, GroupId
@@ -52,6 +53,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         splitter: Splitter,
         version: str,
         auto_rebalance: bool,
+        disk_device: int,
         last_backup: LastBackupTime,
     ) -> None:
         self._view, self._runtime = view, runtime
@@ -60,6 +62,8 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._repairs, self._version, self._auto_rebalance = repairs, version, auto_rebalance
         self._cold, self._splitter, self._last_backup = cold, splitter, last_backup
         self._used_bytes, self._used_s = 0, float("-inf")
+        self._disk_device = disk_device
+        self._copy_space = runtime.copy_space
         self._sizes = ShardSizes(self._store.view)
         self._rates = WriteRates(now_s())
 
@@ -74,7 +78,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._sizes.count({group: each.applied_index for group, each in self._replicas.items()})
         self._rates.sample(self._replicas, now_s())
         stalled = self._cold.list_problems()
-        return control_pb2.ReportResponse(
+        report = control_pb2.ReportResponse(
             node_id=self._view.node,
             version=self._version,
             feature_level=feature_levels.LEVEL,
@@ -84,6 +88,10 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             disk_free_bytes=usage.free_bytes,
             disk_total_bytes=usage.total_bytes,
             disk_full=self._space.full,
+            disk_reserve_bytes=self._copy_space.reserve.bytes_for(usage.total_bytes),
+            disk_live_bytes=measure_live_bytes(self._store),
+            disk_device=self._disk_device,
+            disk_reclaiming=self._store.has_retired or bool(self._store.list_dropped()),
             clock_ahead_ms=self._clocks.skew_ms(),
             loop_lag_ms=self._lag.worst_ms,
             flush_ms=self._runtime.flush_ms,
@@ -98,6 +106,8 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             cold_stall_cause=stalled[min(stalled)] if stalled else "",
             address=next(p.address for p in self._view.peers() if p.node == self._view.node),
         )
+        self._copy_space.set_replica_sizes(estimate_replica_sizes(report))
+        return report
 
     async def ChangeMembers(  # noqa: N802  # the name of the RPC
         self, request: control_pb2.ChangeMembersRequest, context: Context
@@ -168,6 +178,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             applied_index=replica.applied_index,
             differing=sorted(self._digests.differing(group)),
             fetching=self._repairs.is_fetching(group),
+            copy=self._copy_space.get_progress(group),
             writes_per_s=self._rates.get_rate(group),
             writes=self._rates.get_distribution(group),
         )
@@ -189,6 +200,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         if not replica.is_witness and (sizes := self._sizes.get_distribution(group)) is not None:
             report.size_bytes = self._sizes.get_size(group)
             report.sizes.CopyFrom(sizes)
+            report.cold_bytes = self._sizes.get_cold_size(group)
         report.amnesic = position.rejoining
         report.last_index = status.last_index
         report.configuration.CopyFrom(
@@ -203,7 +215,17 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         report.configuration_committed = committed == configuration
         for other, index in sorted(self._host.progress(group).items()):
             report.progress.add(replica_id=other, match_index=index)
+        for each in report.progress:
+            if each.replica_id in configuration.learners:
+                each.is_copying = not self._has_configuration(group, each.match_index)
         return report
+
+    def _has_configuration(self, group: GroupId, match_index: int) -> bool:
+        """Return whether a follower's log has reached the group's current configuration."""
+        base_index, _ = self._store.log_range(group)
+        if match_index < base_index:
+            return False
+        return self._host.configuration_at(group, match_index) == self._host.configuration(group)
 
 
 def _timeout_s(context: Context) -> float:

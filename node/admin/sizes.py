@@ -14,6 +14,7 @@ from mailraft.node.admin.usage_tally import UsageTally
 from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError
+from mailraft.node.mailstore.cold import rows as cold_rows
 from mailraft.node.mailstore.splits.ownership import ALL_SLOTS
 
 # A step must block the event loop only briefly. At two steps per second, 100,000 accounts take
@@ -44,6 +45,14 @@ class ShardSizes:
     def get_size(self, group: GroupId) -> int:
         """Return a shard's size at its last complete count, or 0 if it has not been counted yet."""
         return self._counted[group][0] if group in self._counted else 0
+
+    def get_cold_size(self, group: GroupId) -> int:
+        """Return the stored size of a shard's bodies in cold storage."""
+        try:
+            shard = cold_rows.read_shard(self._view(group))
+        except CorruptionError:  # The corruption is reported and repaired elsewhere.
+            return 0
+        return 0 if shard is None else shard.body_bytes
 
     def get_distribution(self, group: GroupId) -> UsageDistribution | None:
         """Return how a shard's size is distributed, or None if it has not been counted yet."""

@@ -15,6 +15,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import DiskReserve
+from mailraft.node.runtime.copy_space import count_promised_bytes
 from mailraft.wire.channels import ChannelCache
 
 REPORT_TIMEOUT_S = 10.0
@@ -23,7 +24,7 @@ RESERVE_FACTOR = 2
 
 
 class DiskCheck:
-    """Queries the free disk space of nodes, which are assumed to have this node's reserve."""
+    """Queries the free disk space of nodes. `reserve` applies to those that report none."""
 
     def __init__(self, view: ClusterView, channels: ChannelCache, reserve: DiskReserve) -> None:
         self._view, self._channels, self._reserve = view, channels, reserve
@@ -46,7 +47,11 @@ class DiskCheck:
         except grpc.aio.AioRpcError as error:
             return f"node {peer.name} does not report its free disk space ({error.code().name})"
         usage = DiskUsage(report.disk_total_bytes, report.disk_free_bytes)
-        needed_bytes = size_bytes + RESERVE_FACTOR * self._reserve.bytes_for(usage.total_bytes)
+        reserve_bytes = self._reserve.bytes_for(usage.total_bytes)
+        if report.HasField("disk_reserve_bytes"):
+            reserve_bytes = report.disk_reserve_bytes
+        promised_bytes = sum(count_promised_bytes(each.copy) for each in report.replicas)
+        needed_bytes = size_bytes + promised_bytes + RESERVE_FACTOR * reserve_bytes
         if report.disk_full or usage.free_bytes < needed_bytes:
             return (
                 f"node {peer.name} has only {usage.free_bytes >> 20} MiB of free disk space and "

@@ -2,7 +2,8 @@
 
 A crash at any point leaves either the old replica or the installed snapshot. The generation number
 is durable before its first row is written, and a single write makes the generation live. An
-interrupted transfer can be resumed for a limited time.
+interrupted transfer can be resumed for a limited time. A snapshot that does not fit on the disk is
+refused, and the part of it that has arrived is deleted.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import AppliedPosition, decode_configuration
 from mailraft.node.engine.snapshot import SnapshotDamagedError, SnapshotSink, SnapshotTotals
 from mailraft.node.peers.identity import check_addressing, require_caller_certificate
+from mailraft.node.runtime.catch_up import is_voting
+from mailraft.node.runtime.copy_space import UNFINISHED_FACTOR, CopySpaceError
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import pack_from_wire
 
@@ -39,6 +42,10 @@ EXPIRE_EVERY_S = 10.0
 COMPACTION_WAIT_S_MAX, COMPACTION_POLL_S = 10.0, 0.05
 # A sender that is silent for this long counts as gone.
 SILENCE_S_MAX = 20.0
+# After a snapshot has run out of space, smaller estimates of its size are distrusted for this long.
+PROVEN_SIZE_KEPT_S = 600.0
+# A snapshot of up to this multiple of the state that it replaces needs its space only briefly.
+REPLACEMENT_FACTOR = 1.1
 
 DONE, REFUSED = snapshot_pb2.SNAPSHOT_VERDICT_DONE, snapshot_pb2.SNAPSHOT_VERDICT_REFUSED
 
@@ -54,6 +61,7 @@ class _IncomingSnapshot:
     offer: snapshot_pb2.SnapshotOffer
     generation: int
     sink: SnapshotSink
+    received_bytes: int = 0
     stream: object | None = None  # Identifies the only call that may add packs.
     idle_since_s: float = field(default_factory=time.monotonic)
 
@@ -65,6 +73,8 @@ class SnapshotReceiver:
         self._view, self._runtime = view, runtime
         self._store, self._host = runtime.store, runtime.host
         self._receiving: dict[GroupId, _IncomingSnapshot] = {}
+        self._space = runtime.copy_space
+        self._proven_sizes: dict[GroupId, tuple[int, float]] = {}  # Each size, and its expiry.
 
     def declare_task(self) -> BackgroundTask:
         return BackgroundTask(
@@ -75,8 +85,11 @@ class SnapshotReceiver:
         )
 
     async def _delete_abandoned(self) -> None:
-        """Delete the partial snapshots that their senders have abandoned."""
-        self._expire(RESUME_S_MAX)
+        """Delete the partial snapshots that are abandoned, or idle while the disk lacks space."""
+        lacks_space = bool(self._receiving) and self._space.measure_available_bytes() < 0
+        self._expire(0.0 if lacks_space else RESUME_S_MAX)
+        now_s = time.monotonic()
+        self._proven_sizes = {g: each for g, each in self._proven_sizes.items() if each[1] > now_s}
 
     async def serve(
         self,
@@ -104,6 +117,14 @@ class SnapshotReceiver:
             yield snapshot_pb2.InstallSnapshotResponse(packs_held=receiving.sink.packs_received)
             async for response in self._receive_packs(requests, receiving):
                 yield response
+        except CopySpaceError as error:
+            if receiving is not None:
+                size_bytes = int(UNFINISHED_FACTOR * receiving.received_bytes)
+                self._proven_sizes[offer.group] = size_bytes, time.monotonic() + PROVEN_SIZE_KEPT_S
+                self._drop(receiving)
+            yield snapshot_pb2.InstallSnapshotResponse(
+                verdict=REFUSED, reason=str(error), lacks_space=True
+            )
         except (_InvalidSnapshotError, SnapshotDamagedError, EngineError) as error:
             log.warning("rejected a snapshot of shard %d: %s", offer.group, error)
             if receiving is not None and receiving.stream is requests:
@@ -146,6 +167,7 @@ class SnapshotReceiver:
             self._expire(RESUME_S_MIN)
         if len(self._receiving) >= RECEIVING_MAX:
             raise _InvalidSnapshotError(f"{RECEIVING_MAX} snapshots are already being received")
+        self._admit(offer, step_bytes=0, received_bytes=0)
         generation = self._store.reserve_generation(offer.group)
         receiving = _IncomingSnapshot(
             offer, generation, self._store.receive(offer.group, generation)
@@ -153,12 +175,30 @@ class SnapshotReceiver:
         self._receiving[offer.group] = receiving
         return receiving
 
+    def _admit(
+        self, offer: snapshot_pb2.SnapshotOffer, *, step_bytes: int, received_bytes: int
+    ) -> None:
+        """Raise CopySpaceError unless the rest of a snapshot fits on the disk."""
+        local_bytes = self._space.get_replica_size(offer.group)
+        proven_bytes, _ = self._proven_sizes.get(offer.group, (0, 0.0))
+        size_bytes = max(offer.size_bytes or local_bytes, proven_bytes, received_bytes + step_bytes)
+        is_replacement = size_bytes <= REPLACEMENT_FACTOR * local_bytes
+        self._space.admit(
+            offer.group,
+            step_bytes,
+            received_bytes=received_bytes,
+            size_bytes=size_bytes,
+            may_use_reserve=is_replacement and is_voting(self._host, offer.group),
+        )
+
     def _expire(self, idle_s_max: float) -> None:
-        """Drop the interrupted snapshots that are empty or have been idle for too long."""
+        """Drop the interrupted snapshots that are empty, have no replica or have long been idle."""
         now_s = time.monotonic()
         for receiving in list(self._receiving.values()):
             is_expired = now_s - receiving.idle_since_s > idle_s_max
-            if receiving.stream is None and (is_expired or not receiving.sink.packs_received):
+            is_removed = self._host.status(receiving.offer.group) is None
+            is_useless = is_expired or is_removed or not receiving.sink.packs_received
+            if receiving.stream is None and is_useless:
                 self._drop(receiving)
 
     def _drop(self, receiving: _IncomingSnapshot) -> None:
@@ -181,7 +221,14 @@ class SnapshotReceiver:
             self._check_replica(receiving.offer)  # The move may have been cancelled.
             match request.WhichOneof("frame"):
                 case "pack":
-                    receiving.sink.add(pack_from_wire(request.pack))
+                    pack = pack_from_wire(request.pack)
+                    self._admit(
+                        receiving.offer,
+                        step_bytes=pack.size_bytes,
+                        received_bytes=receiving.received_bytes,
+                    )
+                    receiving.sink.add(pack)
+                    receiving.received_bytes += pack.size_bytes
                     yield snapshot_pb2.InstallSnapshotResponse(
                         packs_held=receiving.sink.packs_received
                     )
@@ -202,6 +249,7 @@ class SnapshotReceiver:
         failpoints.hit("snapshot.after_ingest")
         # From here on, consensus decides whether the generation is installed or dropped.
         del self._receiving[offer.group]
+        self._space.release(offer.group)
         base = LogBase(offer.index, offer.index_term, decode_configuration(offer.configuration))
         installed = await self._runtime.install(
             SnapshotArrived(

@@ -42,6 +42,7 @@ OUTAGE_S_MAX = 300.0
 RESUME_S = 0.2
 # The delay between a failed snapshot and the next one to the same replica.
 RETRY_S = 1.0
+RETRY_WITHOUT_SPACE_S = 10.0
 QUEUE_MAX = 1_024
 # The connection is not shared, so that snapshot data does not delay other traffic to the same node.
 CHANNEL_OPTIONS = (*PEER_OPTIONS, *OWN_CONNECTION)
@@ -55,6 +56,10 @@ _RESUMABLE_ERRORS = (TimeoutError, OSError, grpc.aio.AioRpcError)
 
 class SnapshotRejectedError(Exception):
     """The receiver rejected a snapshot, or the sender can no longer send it."""
+
+
+class _ReceiverFullError(SnapshotRejectedError):
+    """The receiver has no disk space for a snapshot."""
 
 
 class _PackFeed:
@@ -137,6 +142,7 @@ class SnapshotSender:
     ) -> None:
         self._view, self._credentials, self._throttle = view, credentials, throttle
         self._store, self._host, self._submit = runtime.store, runtime.host, runtime.submit
+        self._estimate_size = runtime.copy_space.get_replica_size
         self._queue: asyncio.Queue[SnapshotRequest] = asyncio.Queue(QUEUE_MAX)
         # Start from the clock, so that ids differ between process runs.
         self._next_id = time.time_ns()
@@ -145,7 +151,7 @@ class SnapshotSender:
     def enqueue(self, request: SnapshotRequest) -> None:
         """Queue a snapshot to be sent. Consensus receives SnapshotSent when the transfer ends."""
         if self._queue.full():  # Consensus will request it again.
-            self._report_later(request)
+            self._report_later(request, RETRY_S)
         else:
             self._queue.put_nowait(request)
 
@@ -168,11 +174,12 @@ class SnapshotSender:
                 get_node_number(request.replica),
                 _describe_error(error),
             )
-            self._report_later(request)
+            is_full = isinstance(error, _ReceiverFullError)
+            self._report_later(request, RETRY_WITHOUT_SPACE_S if is_full else RETRY_S)
 
-    def _report_later(self, request: SnapshotRequest) -> None:
+    def _report_later(self, request: SnapshotRequest, delay_s: float) -> None:
         event = SnapshotSent(request.group, request.replica)
-        asyncio.get_running_loop().call_later(RETRY_S, self._submit, event)
+        asyncio.get_running_loop().call_later(delay_s, self._submit, event)
 
     async def _send(self, request: SnapshotRequest) -> None:
         start_s = time.perf_counter()
@@ -214,6 +221,7 @@ class SnapshotSender:
             digest=applied.digest,
             configuration=encode_configuration(configuration),
             snapshot_id=self._next_id,
+            size_bytes=self._estimate_size(request.group),
         )
         return offer, _PackFeed(source)
 
@@ -298,6 +306,8 @@ class _SnapshotStream:
             response = await self._call.read()
             if not isinstance(response, snapshot_pb2.InstallSnapshotResponse):
                 raise await self._build_end_error()
+        if response.lacks_space:
+            raise _ReceiverFullError(response.reason)
         if response.verdict == REFUSED:
             raise SnapshotRejectedError(response.reason)
         return response

@@ -8,7 +8,8 @@ generation live; without that write it is removed.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 
 from mailraft.internal.v1 import raft_pb2, snapshot_pb2
@@ -31,6 +32,7 @@ from mailraft.node.peers.snapshot_receiver import wait_for_compaction
 from mailraft.node.recovery.witness_log import WitnessTail
 from mailraft.node.repair import copy_reader
 from mailraft.node.repair.copies import UnreadableCopyError
+from mailraft.node.runtime.copy_space import CopySpace
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import pack_from_wire
 
@@ -94,13 +96,14 @@ async def import_copy(
 
     `end` is the expected term and index of the copy's last entry, and `tail` continues its log. Any
     error leaves nothing behind. Raises UnreadableCopyError, SnapshotDamagedError,
-    DamagedEntryError, DataLossError or DiskError.
+    DamagedEntryError, DataLossError, CopySpaceError or DiskError.
     """
     store = runtime.store
     generation = store.reserve_generation(group)
     try:
         await runtime.wait_durable()
-        imported = await _read_frames(store.receive(group, generation), generation, frames)
+        async with aclosing(_admit_frames(runtime.copy_space, group, frames)) as admitted:
+            imported = await _read_frames(store.receive(group, generation), generation, admitted)
         if imported.end != end:
             raise UnreadableCopyError(f"the copy ends at index {imported.end[1]}, not at {end[1]}")
         if tail is not None:
@@ -108,7 +111,23 @@ async def import_copy(
     except BaseException:
         store.drop_generation(group, generation)
         raise
+    finally:
+        runtime.copy_space.release(group)
     return imported
+
+
+async def _admit_frames(
+    space: CopySpace, group: GroupId, frames: AsyncIterator[tuple[int, bytes]]
+) -> AsyncGenerator[tuple[int, bytes], None]:
+    """Yield the frames of a copy for as long as they fit on the disk. Raises CopySpaceError."""
+    received_bytes = 0
+    entry_bytes = 0  # The entries stay in memory until the copy becomes live.
+    async for kind, data in frames:
+        space.admit(group, len(data), received_bytes=received_bytes, unwritten_bytes=entry_bytes)
+        received_bytes += len(data)
+        if kind == copy_reader.ENTRY:
+            entry_bytes += len(data)
+        yield kind, data
 
 
 async def _read_frames(

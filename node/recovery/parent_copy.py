@@ -68,6 +68,9 @@ class ParentCopies:
         parent, _ = self.find(child)
         if parent in self._runtime.store.forks.recovering:
             raise errors.JobConflictError(f"shard {parent} is already being copied")
+        # The fork is copied once more when it is imported.
+        size_bytes = 2 * self._runtime.copy_space.get_replica_size(parent)
+        self._runtime.copy_space.admit(parent, 0, received_bytes=0, size_bytes=size_bytes)
         self._hosting.remove(child)
         self._runtime.store.forks.begin(parent, child, secrets.randbits(64) or 1)
         self._runtime.store.forks.recovering.add(parent)
@@ -77,6 +80,7 @@ class ParentCopies:
         """Copy until the fork of a parent is complete or has been lost."""
         store = self._runtime.store
         while (fork := store.forks.by_parent.get(parent)) and not forks.is_complete(fork):
+            self._runtime.copy_space.admit_fork_step(parent)
             store.forks.copy_step(parent)
             await self._runtime.wait_durable()
 
@@ -91,6 +95,7 @@ class ParentCopies:
         """Delete the fork of a parent unless it was adopted."""
         self._runtime.store.forks.recovering.discard(parent)
         self._runtime.store.forks.drop(parent)
+        self._runtime.copy_space.release(parent)
 
     def _list_children(self) -> dict[GroupId, tuple[GroupId, CommitFork]]:
         found = {}

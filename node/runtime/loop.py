@@ -65,9 +65,12 @@ from mailraft.node.consensus.messages import (
     WatchersChanged,
 )
 from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.replica.shard import Leadership, Replica
 from mailraft.node.runtime.applier import Applier
+from mailraft.node.runtime.catch_up import drop_appends_without_space
+from mailraft.node.runtime.copy_space import CopySpace
 from mailraft.node.runtime.entry_traces import EntryTraces
 from mailraft.node.runtime.flusher import Flusher
 from mailraft.wire import errors
@@ -104,8 +107,10 @@ class Runtime:
         host: RaftHost,
         settings: RaftSettings,
         metrics: NodeMetrics,
+        reserve: DiskReserve | None = None,
     ) -> None:
         self.store, self.host = store, host
+        self.copy_space = CopySpace(store, reserve or DiskReserve(), now_s)
         self.replicas: dict[GroupId, Replica] = {}  # hosting.py adds and removes the replicas.
         self._settings, self._metrics = settings, metrics
         self._inbox: list[Event] = []
@@ -351,6 +356,7 @@ class Runtime:
         self._run_deferred_work()
         inbox, self._inbox = self._inbox, []
         self._inbox_has_capacity.set()
+        drop_appends_without_space(inbox, self.host, self.copy_space)
         inbox.extend(self._take_pending())
         self._detect_stall()
         ready = self.host.step(now_s(), inbox, self._flusher.durable)

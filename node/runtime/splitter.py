@@ -18,6 +18,7 @@ from mailraft.node.engine import forks
 from mailraft.node.engine.errors import CorruptionError, GroupExistsError
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
+from mailraft.node.runtime.copy_space import CopySpaceError
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.wire import errors, feature_levels
 
@@ -33,7 +34,7 @@ class Splitter:
     """Keeps the forks of a node in line with the replicated state.
 
     Call `wake` when a SplitRecord or the cluster map has changed. Copying pauses while
-    `has_disk_space` returns False.
+    the rest of a fork does not fit on the disk.
     """
 
     def __init__(
@@ -43,10 +44,10 @@ class Splitter:
         throttle: Throttle,
         *,
         stamp_ms: Callable[[], int],
-        has_disk_space: Callable[[], bool],
     ) -> None:
         self._view, self._runtime, self._forks = view, runtime, runtime.store.forks
-        self._throttle, self._stamp_ms, self._has_disk_space = throttle, stamp_ms, has_disk_space
+        self._throttle = throttle
+        self._stamp_ms = stamp_ms
         self._wakeup = asyncio.Event()
         self._is_active = False
         self._durable_tokens: dict[GroupId, int] = {}
@@ -146,11 +147,14 @@ class Splitter:
         while (fork := self._forks.by_parent.get(group)) is not None:
             if forks.is_complete(fork):
                 if self._durable_tokens.get(group) != fork.token:
+                    self._runtime.copy_space.release(group)
                     await self._runtime.wait_durable()
                     self._durable_tokens[group] = fork.token
                 return
-            if not self._has_disk_space():
-                return
+            try:
+                self._runtime.copy_space.admit_fork_step(group)
+            except CopySpaceError:
+                return  # The controller cancels the split unless space is freed soon.
             if now_s() >= until_s:
                 self.wake()
                 return

@@ -26,6 +26,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.common.throttle import BackgroundBudget
 from mailraft.node.consensus.messages import GroupStatus
 from mailraft.node.consensus.quorum_reads import ReplicaPosition
+from mailraft.node.engine.disk_space import DiskReserve
 from mailraft.node.engine.files import quarantine
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.options import StoreOptions
@@ -35,6 +36,7 @@ from mailraft.node.repair.copies import KeptCopies
 from mailraft.node.repair.rebuild import FileDamageHandler, open_store
 from mailraft.node.repair.repairs import COMPLETE_CHECKS, RepairManager
 from mailraft.node.replica.shard import Leadership, Replica
+from mailraft.node.runtime.copy_space import CopySpace
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import now_s
 
@@ -72,6 +74,7 @@ class SimulatedNode:
         self.copies = KeptCopies(self.directory)
         self.store = open_store(self.directory, view, StoreOptions())
         rebuilds = quarantine.read_reason(self.directory) is not None
+        self.copy_space = CopySpace(self.store, DiskReserve(), now_s)
         runtime: Any = FakeRuntime(self)
         self.replicas = runtime.replicas
         self.hosting = ReplicaManager(view, runtime, rebuilds=rebuilds)
@@ -295,6 +298,7 @@ class FakeRuntime:
     def __init__(self, node: SimulatedNode) -> None:
         self._node = node
         self.store, self.host = node.store, FakeRaftHost(node)
+        self.copy_space = node.copy_space
         self.replicas: dict[GroupId, Replica] = {}
 
     def notify_pending(self, _group: GroupId) -> None:

@@ -74,7 +74,6 @@ class RunningNode:
             self.runtime,
             Throttle(BackgroundBudget()),
             stamp_ms=read_wall_ms,
-            has_disk_space=lambda: True,
         )
         self.hosting.on_split_changed = self.splitter.wake
         self.recovery = RecoveryService(

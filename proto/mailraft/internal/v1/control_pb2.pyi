@@ -367,18 +367,22 @@ class ReplicaProgress(_message.Message):
 
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     MATCH_INDEX_FIELD_NUMBER: _builtins.int
+    IS_COPYING_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.int
     match_index: _builtins.int
     """The highest log index that is known to be durable on that replica."""
+    is_copying: _builtins.bool
+    """True for a learner whose log has not reached the entry that added it."""
     def __init__(
         self,
         *,
         replica_id: _builtins.int = ...,
         match_index: _builtins.int = ...,
+        is_copying: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["match_index", b"match_index", "replica_id", b"replica_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_copying", b"is_copying", "match_index", b"match_index", "replica_id", b"replica_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
