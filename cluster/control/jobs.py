@@ -142,15 +142,19 @@ class JobHandlers:
         observed = self._controller.observation
         if observed is None:
             raise errors.NoLeaderError("the controller has not polled the nodes yet: try again")
-        for planned in node_jobs.plan_moves(observed, without={completed.from_node_id}):
-            if (planned.shard, planned.remove) == (
-                completed.shard,
-                completed.from_node_id,
-            ) and planned.add:
-                completed.to_node_id = planned.add
+        planned = node_jobs.plan_placement(
+            observed,
+            without={move.from_node_id},
+            select=lambda each: (each.shard, each.remove) == (move.shard, move.from_node_id),
+        )
+        for each in planned.moves:
+            if each.add:
+                completed.to_node_id = each.add
                 return completed
+        cause = f", for lack of disk space: {planned.waiting[0]}" if planned.waiting else ""
         raise errors.NotEnoughNodesError(
-            f"no other node can take the replica of shard {move.shard} on node {move.from_node_id}"
+            f"no other node can take the replica of shard {move.shard} on node "
+            f"{move.from_node_id}{cause}"
         )
 
     async def _prepare_split(self, split: job_pb2.SplitSpec, call: HandlerCall) -> str:
@@ -161,7 +165,13 @@ class JobHandlers:
             raise errors.NoLeaderError("the controller has not polled the nodes yet: try again")
         if split.shard not in observed.slots:
             return "it has no slots"
-        split.split_slot = split.split_slot or split_policy.choose_slot(observed, split.shard)
+        if not split.split_slot:
+            split.split_slot = split_policy.choose_slot(observed, split.shard)
+            # After the commit, a repeated request would choose a new slot and split once more.
+            # Before it, the meta group rejects a second job, also from a concurrent caller.
+            for job in (each.job for each in observed.jobs):
+                if job.spec.split.shard == split.shard:
+                    return f"job {job.id} is still splitting it"
         return split_policy.explain_obstacle(observed, split.shard)
 
     async def _read_job(self, job_id: str, call: HandlerCall) -> job_pb2.Job:

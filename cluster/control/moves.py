@@ -11,6 +11,8 @@ replica, the witness is therefore removed first.
 
 from __future__ import annotations
 
+from mailraft.cluster.control.disk_budget import SpaceShortage, must_abandon
+from mailraft.cluster.control.disk_placement import plan_shedding
 from mailraft.cluster.control.observed import (
     AdvanceJobAction,
     ChangeMembersAction,
@@ -20,6 +22,7 @@ from mailraft.cluster.control.observed import (
 )
 from mailraft.cluster.control.progress import record_cancelling, record_finished, record_progress
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN
+from mailraft.common.sizes import format_size
 from mailraft.internal.v1 import control_pb2, meta_pb2
 from mailraft.node.common.interfaces import GroupId, ReplicaId, get_node_number, is_witness
 from mailraft.v1 import cluster_pb2, job_pb2
@@ -62,13 +65,44 @@ def _add(
         return None
     if _is_obsolete(observed, record):
         return _cancel(record, leader, "the destination node no longer accepts replicas")
+    if shortage := observed.budget.waiting.get(record.job.id):
+        return _wait_for_space(observed, record, leader, shortage)
     if record.old_replica_id in voters and _is_in_place(record):
         return _remove_witness_first(observed, record, leader)
     if new not in learners:
-        if any(get_node_number(each) == get_node_number(new) for each in learners):
-            return None  # Another job left a learner there; plan.py removes it.
-        return build_change(leader, voters, learners | {new})
+        return _add_learner(observed, record, leader)
     return _promote_learner(observed, record, leader)
+
+
+def _wait_for_space(
+    observed: ClusterObservation,
+    record: meta_pb2.MetaJobRecord,
+    leader: control_pb2.ReplicaReport,
+    shortage: SpaceShortage,
+) -> ControlAction | None:
+    """Let a move wait for its destination, unless it would block a move that may fit elsewhere."""
+    holders = [observed.node(get_node_number(each)) for each in leader.configuration.voters]
+    needs_replacement = any(
+        each.state == cluster_pb2.NODE_STATE_DECOMMISSIONING or observed.is_dead(each.id)
+        for each in holders
+        if each is not None
+    )
+    is_shed = any(each.shard == leader.group for each in plan_shedding(observed))
+    if record.job.parent_job_id or needs_replacement or is_shed:
+        return _cancel(record, leader, f"not enough disk space: {shortage}")
+    return _report_progress(record, 0, shortage.activity)
+
+
+def _add_learner(
+    observed: ClusterObservation, record: meta_pb2.MetaJobRecord, leader: control_pb2.ReplicaReport
+) -> ControlAction | None:
+    node = get_node_number(record.new_replica_id)
+    voters, learners = _get_members(leader)
+    if node not in observed.reports:
+        return _report_progress(record, 0, "waiting for the node to report its free disk space")
+    if node in map(get_node_number, learners):
+        return None  # Another job left a learner there; plan.py removes it.
+    return build_change(leader, voters, learners | {record.new_replica_id})
 
 
 def _promote_learner(
@@ -81,7 +115,20 @@ def _promote_learner(
         return record_cancelling(
             record.job, "the new replica lost its data and can never become a voter"
         )
-    if not is_caught_up(observed, leader, new):
+    node = get_node_number(new)
+    name = observed.get_name(node)
+    if not is_witness(new) and must_abandon(observed, node, leader.group):
+        # A replica ID is never used again, so only a new job can repeat the copy.
+        free = format_size(observed.reports[node].disk_free_bytes)
+        reason = f"not enough disk space: the copy was abandoned with {free} free on {name}"
+        return record_cancelling(record.job, reason)
+    if missing_bytes := _get_report(observed, leader.group, new).copy.missing_bytes:
+        activity = f"waiting for disk space: {name} lacks at least {format_size(missing_bytes)}"
+        return _report_progress(record, 1, activity)
+    # The few entries that a caught-up replica may lack can hold a whole shard of large messages,
+    # and the copy of a voter can no longer be abandoned.
+    is_copying = any(each.replica_id == new and each.is_copying for each in leader.progress)
+    if is_copying or not is_caught_up(observed, leader, new):
         return _report_progress(record, 1, "the new replica is catching up")
     if not _have_majority(observed, leader, voters | {new}):
         return _report_progress(record, 1, "waiting for a majority of the voters to catch up")

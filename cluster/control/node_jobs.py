@@ -5,9 +5,11 @@ Jobs that relocate replicas start one child job per move (moves.py), up to the c
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from mailraft.cluster.control.disk_budget import get_balance_floor
+from mailraft.cluster.control.disk_placement import MovePlan, fit_moves, plan_shedding
 from mailraft.cluster.control.observed import (
     AdvanceJobAction,
     ClusterObservation,
@@ -29,8 +31,6 @@ from mailraft.cluster.control.topology.witnesses import explain_unsafe_move, sel
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
 from mailraft.internal.v1 import meta_pb2
 from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number
-from mailraft.node.engine.backend import DiskUsage
-from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import cluster_pb2, job_pb2
 
 META_REPLICATION = 3
@@ -61,17 +61,29 @@ def plan_replacements(observed: ClusterObservation, capacity: int) -> Iterator[S
 
     Such a node may return later, but then holds no replicas.
     """
+    dead = list_dead_nodes(observed)
+    if dead and capacity > 0:
+        planned = plan_placement(observed, without=dead, select=lambda each: each.remove in dead)
+        yield from _start_moves(observed, planned.moves, capacity, parent="")
+
+
+def list_dead_nodes(observed: ClusterObservation) -> set[int]:
+    """Return the nodes whose replicas are replaced automatically."""
     members = [node for node in observed.map.nodes if node.state != cluster_pb2.NODE_STATE_REMOVED]
     dead = {
         node.id
         for node in members
         if node.state == cluster_pb2.NODE_STATE_ACTIVE and observed.is_dead(node.id)
     }
-    if not dead or len(dead) > len(members) // 2:
-        return  # If most nodes look dead, the problem is more likely this node's network.
+    # If most nodes look dead, the problem is more likely this node's network.
+    return set() if len(dead) > len(members) // 2 else dead
+
+
+def plan_disk_relief(observed: ClusterObservation, capacity: int) -> Iterator[StartJobAction]:
+    """Yield the moves that take replicas off the disks that lack space."""
     if capacity > 0:
-        planned = [each for each in plan_moves(observed, without=dead) if each.remove in dead]
-        yield from _start_moves(observed, planned, capacity, parent="")
+        moves = [m for m in plan_shedding(observed) if _satisfies_witness_rules(observed, m)]
+        yield from _start_moves(observed, moves, capacity, parent="")
 
 
 def plan_surplus_witness_removals(
@@ -102,7 +114,8 @@ def plan_automatic_rebalance(observed: ClusterObservation) -> StartJobAction | N
     has too few. Other imbalances are left alone, because an operator may have intended them, unless
     the cluster has the setting `auto_split`.
     """
-    if any(each.job.spec.WhichOneof("spec") not in ("drain", "split") for each in observed.jobs):
+    jobs = [each.job for each in observed.jobs if each.job.id not in observed.budget.waiting]
+    if any(each.spec.WhichOneof("spec") not in ("drain", "split") for each in jobs):
         return None
     if _is_rebalance_needed_for_growth(observed):
         return StartJobAction(job_pb2.JobSpec(rebalance=job_pb2.RebalanceSpec()))
@@ -149,6 +162,22 @@ def _is_rebalance_needed_for_growth(observed: ClusterObservation) -> bool:
 def plan_moves(
     observed: ClusterObservation, *, without: set[int] | None = None
 ) -> list[ReplicaMove]:
+    """Return the moves that the placement rules call for, as far as they fit on the disks."""
+    return plan_placement(observed, without=without).moves
+
+
+def plan_placement(
+    observed: ClusterObservation,
+    *,
+    without: set[int] | None = None,
+    select: Callable[[ReplicaMove], bool] = lambda _move: True,
+) -> MovePlan:
+    """Fit the selected moves into the disk budget. Moves that are not selected take no space."""
+    wanted = list(filter(select, _list_wanted_moves(observed, without)))
+    return fit_moves(observed, wanted, without or set())
+
+
+def _list_wanted_moves(observed: ClusterObservation, without: set[int] | None) -> list[ReplicaMove]:
     """Return the moves that the placement rules call for now, including the meta group as shard 0.
 
     Unreachable nodes keep their replicas but receive no new ones. No shard is left with too few
@@ -203,21 +232,21 @@ def _choose_placement(
     repaired = compute_repair(current, nodes, replication)
     # A running move counts as complete. Otherwise a second one would correct the same imbalance.
     expected = dict(repaired)
-    for move in (each.job.spec.move for each in observed.move_jobs):
+    for move in (each.job.spec.move for each in observed.running_moves):
         if move.shard in current:
             holders = {*current[move.shard]} - {move.from_node_id} | {move.to_node_id}
             expected[move.shard] = tuple(sorted(holders - {0}))
     bytes_per_slot = sum(sizes.values()) // sum(len(observed.slots[each]) for each in sizes)
+    median_shard = sorted(sizes, key=sizes.__getitem__)[len(sizes) // 2]
     changes = byte_balance.balance(
         expected,
         Topology(nodes, replication),
         {s: sizes.get(s, bytes_per_slot * len(observed.slots.get(s, ()))) for s in current},
         movable={s for s in current if {*current[s]} == {*expected[s]} == {*repaired[s]}},
         full_nodes={
-            node
-            for node, each in observed.reports.items()
-            if each.disk_full
-            or is_nearly_full(DiskUsage(each.disk_total_bytes, each.disk_free_bytes))
+            node.id
+            for node in nodes
+            if observed.budget.find_shortage(median_shard, [node.id], get_balance_floor)
         },
     )
     return {**repaired, **changes}
@@ -327,14 +356,15 @@ def _decommission(
     if not hosted | incoming:
         yield SetNodeStateAction(node.id, cluster_pb2.NODE_STATE_REMOVED)
         return
-    planned = (
-        [each for each in plan_moves(observed) if each.remove == node.id] if capacity > 0 else []
-    )
-    stuck = capacity > 0 and not planned and not observed.move_jobs
+    planned = MovePlan()
+    if capacity > 0:
+        planned = plan_placement(observed, select=lambda each: each.remove == node.id)
+    stuck = capacity > 0 and not planned.moves and not observed.running_moves
     total = max(job.progress.steps_total, len(hosted))
     activity = "waiting for nodes that can accept its replicas" if stuck else "moving replicas"
+    activity = planned.describe_wait() or activity
     yield from _report_progress(job, total - len(hosted), total, activity)
-    yield from _start_moves(observed, planned, capacity, parent=job.id)
+    yield from _start_moves(observed, planned.moves, capacity, parent=job.id)
 
 
 def _rebalance(
@@ -353,19 +383,25 @@ def _rebalance(
         capacity = min(capacity, limit - len(children))
     if children and capacity <= 0:
         return
-    planned = [] if job.spec.rebalance.leaders_only else plan_moves(observed)
+    planned = MovePlan() if job.spec.rebalance.leaders_only else plan_placement(observed)
     remaining = len(
-        {move.shard for move in planned} | {each.job.spec.move.shard for each in children}
+        {each.shard for each in planned.moves}
+        | {each.shard for each in planned.waiting}
+        | {each.job.spec.move.shard for each in children}
     )
     if not remaining:
-        yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED)
+        note = (
+            f"skipped moves for lack of disk space: {planned.skipped[0]}" if planned.skipped else ""
+        )
+        yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED, note)
         return
     total = max(job.progress.steps_total, remaining)
-    yield from _report_progress(job, total - remaining, total, "moving replicas")
+    activity = planned.describe_wait() or "moving replicas"
+    yield from _report_progress(job, total - remaining, total, activity)
     # Until a split has ended, a move would copy foreign rows and separate the two leaders.
     splitting = {*observed.splitting_leaders, *list_children_in_grace(observed)}
-    planned = [each for each in planned if not each.remove or each.shard not in splitting]
-    yield from _start_moves(observed, planned, capacity, parent=job.id)
+    moves = [each for each in planned.moves if not each.remove or each.shard not in splitting]
+    yield from _start_moves(observed, moves, capacity, parent=job.id)
 
 
 def _promote(
@@ -391,16 +427,17 @@ def _promote(
     if not remaining:
         yield record_finished(job, job_pb2.JOB_STATE_SUCCEEDED)
         return
-    planned = [
-        each
-        for each in (plan_moves(observed) if capacity > 0 else ())
-        if each.shard in remaining and each.remove in (node.id, None)
-    ]
-    stuck = capacity > 0 and not planned and not moving
+    planned = MovePlan()
+    if capacity > 0:
+        planned = plan_placement(
+            observed, select=lambda each: each.shard in remaining and each.remove in (node.id, None)
+        )
+    stuck = capacity > 0 and not planned.moves and not moving
     total = max(job.progress.steps_total, len(remaining))
     activity = "waiting for this node and two full replicas" if stuck else "copying shards"
+    activity = planned.describe_wait() or activity
     yield from _report_progress(job, total - len(remaining), total, activity)
-    yield from _start_moves(observed, planned, capacity, parent=job.id)
+    yield from _start_moves(observed, planned.moves, capacity, parent=job.id)
 
 
 def _report_progress(

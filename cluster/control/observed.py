@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from mailraft.cluster.control.disk_budget import DiskBudget
 from mailraft.cluster.control.topology import witnesses
 from mailraft.cluster.control.topology.zones import PlacementNode
 from mailraft.internal.v1 import control_pb2, meta_pb2, split_pb2
@@ -31,6 +32,12 @@ class ClusterTrends:
     # The shards whose split was cancelled recently.
     paused_shards: frozenset[GroupId] = frozenset()
     is_rebalance_due: bool = False
+    # The nodes whose disks have stayed nearly full although no replica was leaving them.
+    crowded_nodes: frozenset[int] = frozenset()
+    # The node and the shard of each copy that has lacked disk space for a while.
+    starved_copies: frozenset[tuple[int, GroupId]] = frozenset()
+    # The least disk space of the shards of which a copy has recently run out of space.
+    proven_sizes: Mapping[GroupId, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)  # No slots, because cached_property needs a __dict__.
@@ -57,6 +64,25 @@ class ClusterObservation:
     def move_jobs(self) -> list[meta_pb2.MetaJobRecord]:
         """The unfinished jobs that move a replica."""
         return [each for each in self.jobs if each.job.spec.HasField("move")]
+
+    @cached_property
+    def budget(self) -> DiskBudget:
+        """The disk space that remains for further copies."""
+        return DiskBudget(self)
+
+    @cached_property
+    def running_moves(self) -> list[meta_pb2.MetaJobRecord]:
+        """The unfinished moves, except those that cannot start for lack of disk space."""
+        return [each for each in self.move_jobs if each.job.id not in self.budget.waiting]
+
+    @cached_property
+    def paused_copies(self) -> list[tuple[int, control_pb2.ReplicaReport]]:
+        """The node and the report of each replica whose copy that node has paused or refused."""
+        return [
+            (node, each)
+            for (node, _), each in self._replicas.items()
+            if each.HasField("copy") and each.copy.missing_bytes and self.is_reachable(node)
+        ]
 
     @cached_property
     def uncommitted_splits(self) -> dict[GroupId, GroupId]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from mailraft.cluster.control.disk_alarms import iter_space_alarms
 from mailraft.cluster.control.moves import is_caught_up
 from mailraft.cluster.control.node_jobs import META_REPLICATION
 from mailraft.cluster.control.observed import ClusterObservation
@@ -169,6 +170,7 @@ def _iter_alarms(
         [each.shard.id for each in shards if each.under_replicated],
         "have too few live replicas",
     )
+    yield from iter_space_alarms(observed)
     differing = {
         (each.group, replica)
         for report in observed.reports.values()

@@ -2,7 +2,8 @@
 
 A plan records the groups' memberships, advances unfinished jobs, moves leaderships off drained
 nodes, balances leaders, replaces nodes that have been unreachable for too long, gives replicas to
-new nodes that ask for them, splits shards, and removes learners that no job needs.
+new nodes that ask for them, moves replicas off nearly full disks, splits shards, and removes
+learners that no job needs.
 """
 
 from __future__ import annotations
@@ -60,6 +61,9 @@ def plan(observed: ClusterObservation, *, balance: bool = True) -> list[ControlA
     for begin in node_jobs.plan_replacements(observed, capacity):
         capacity -= 1
         result.add(begin)
+    for begin in node_jobs.plan_disk_relief(observed, capacity):
+        capacity -= 1
+        result.add(begin)
     for begin in node_jobs.plan_surplus_witness_removals(observed, capacity):
         result.add(begin)
     if balance or observed.trends.is_rebalance_due:
@@ -80,9 +84,9 @@ def count_free_move_slots(observed: ClusterObservation) -> int:
     lags_ms = [
         each.loop_lag_ms for node, each in observed.reports.items() if observed.is_reachable(node)
     ]
-    if observed.move_jobs and max(lags_ms, default=0) > BUSY_LAG_MS:
+    if observed.running_moves and max(lags_ms, default=0) > BUSY_LAG_MS:
         return 0
-    return max(0, observed.settings.concurrent_moves - len(observed.move_jobs))
+    return max(0, observed.settings.concurrent_moves - len(observed.running_moves))
 
 
 def _plan_record(

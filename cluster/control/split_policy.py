@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from mailraft.cluster.control.disk_budget import get_warning_floor
 from mailraft.cluster.control.observed import ClusterObservation, StartJobAction
 from mailraft.cluster.control.topology.zones import PlacementNode
-from mailraft.internal.v1.control_pb2 import ReportResponse, UsageDistribution
+from mailraft.internal.v1.control_pb2 import UsageDistribution
 from mailraft.node.common.interfaces import (
     META_GROUP,
     GroupId,
@@ -83,13 +84,8 @@ def explain_obstacle(observed: ClusterObservation, shard: GroupId) -> str:
         replica = observed.find_replica(node, shard)
         if not observed.is_reachable(node) or not replica or replica.stopped or replica.amnesic:
             return f"its replica on {observed.get_name(node)} is unavailable"
-        report = observed.reports[node]
-        needed = _estimate_disk_bytes(observed, report, shard)
-        if is_nearly_full(DiskUsage(report.disk_total_bytes, report.disk_free_bytes - needed)):
-            return (
-                f"the disk of {observed.get_name(node)} would be nearly full with a copy of "
-                f"about {needed >> 20} MiB"
-            )
+        if shortage := observed.budget.find_shortage(shard, [node], get_warning_floor):
+            return f"the disk of {observed.get_name(node)} would be nearly full: {shortage}"
     return explain_cancellation(observed, leader.configuration.voters)
 
 
@@ -170,12 +166,3 @@ def _is_divisible(usage: UsageDistribution) -> bool:
 def _get_writes(observed: ClusterObservation, shard: GroupId) -> UsageDistribution:
     leader = observed.find_leader(shard)
     return UsageDistribution() if leader is None else leader.writes
-
-
-def _estimate_disk_bytes(observed: ClusterObservation, node: ReportResponse, shard: GroupId) -> int:
-    """Estimate a shard's part of a node's files. Its mail may be compressed, shared or cold."""
-    groups = [each.group for each in node.replicas if each.group in observed.slots]
-    if size := observed.get_size(shard):
-        return node.disk_used_bytes * size // sum(map(observed.get_size, groups))
-    slots = sum(len(observed.slots[each]) for each in groups)
-    return node.disk_used_bytes * len(observed.slots[shard]) // slots

@@ -51,6 +51,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Set
 
+from mailraft.cluster.control.disk_budget import must_abandon
 from mailraft.cluster.control.moves import is_caught_up, is_ready_to_lead
 from mailraft.cluster.control.observed import (
     ChangeSplitAction,
@@ -239,12 +240,16 @@ def _plan_uncommitted(
         return record_cancelling(job, "the shard has changed since the job started")
     if reason := explain_cancellation(observed, record.child_voters):
         return record_cancelling(job, reason)
-    return _commit(observed, record, leader) if is_copying else _begin(job, leader)
+    return _commit(observed, record, leader) if is_copying else _begin(observed, job, leader)
 
 
-def _begin(job: job_pb2.Job, leader: ReplicaReport) -> ControlAction | None:
+def _begin(
+    observed: ClusterObservation, job: job_pb2.Job, leader: ReplicaReport
+) -> ControlAction | None:
     if leader.split.phase:
         return _report_wait(job, "waiting for the previous split to finish")
+    if shortage := observed.budget.waiting.get(job.id):
+        return _report_wait(job, shortage.activity)
     begin = BeginSplit(split_slot=job.spec.split.split_slot)
     return _build_step(leader, SplitCommand(child=job.spec.split.child_shard, begin=begin))
 
@@ -253,6 +258,10 @@ def _commit(
     observed: ClusterObservation, record: MetaJobRecord, leader: ReplicaReport
 ) -> ControlAction | None:
     voters, child = _list_full_voters(observed, leader), leader.split.child
+    for node in (get_node_number(each.replica_id) for each in voters if not each.fork_token):
+        if must_abandon(observed, node, leader.group):
+            reason = f"the disk of {observed.get_name(node)} is too full"
+            return record_cancelling(record.job, reason)
     awaited = [
         observed.get_name(get_node_number(each.replica_id))
         for each in voters

@@ -9,16 +9,22 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 
-from mailraft.cluster.control import leader_load, split_policy
+from mailraft.cluster.control import disk_budget, leader_load, split_policy
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.internal.v1.split_pb2 import SPLIT_PHASE_COMMITTED
 from mailraft.node.common.interfaces import GroupId
+from mailraft.node.runtime.copy_space import UNFINISHED_FACTOR
 from mailraft.v1 import job_pb2
 
 GRACE_S = 60.0  # Calls that began before a split have ended after this time.
 SUSTAINED_S = 600.0  # A shorter burst of writes changes nothing.
 REBALANCE_CHECK_S = 30.0
 PAUSE_AFTER_CANCEL_S = 3_600.0
+# A compaction or a flush needs disk space briefly, so a shorter shortage changes nothing.
+SHORTAGE_S = 30.0
+# A node that is reclaiming the space of one replica gets this long before it sheds another.
+RECLAIM_S = 1_800.0
+PROVEN_SIZE_KEPT_S = 3_600.0
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -45,6 +51,10 @@ class TrendTracker:
         self._busy_nodes = _ConditionTimer[int](SUSTAINED_S)
         self._paused_until_s: dict[GroupId, float] = {}
         self._next_rebalance_s = 0.0
+        self._starved_copies = _ConditionTimer[tuple[int, GroupId]](SHORTAGE_S)
+        self._crowded_nodes = _ConditionTimer[int](SHORTAGE_S)
+        self._reclaiming_nodes = _ConditionTimer[int](RECLAIM_S)
+        self._proven_sizes: dict[GroupId, tuple[int, float]] = {}  # Each size, and its expiry.
 
     def update(self, observed: ClusterObservation, now_s: float) -> None:
         """Take note of a new observation, and fill in its `trends`."""
@@ -70,3 +80,38 @@ class TrendTracker:
         trends.is_rebalance_due = observed.settings.auto_split and now_s >= self._next_rebalance_s
         if trends.is_rebalance_due:
             self._next_rebalance_s = now_s + REBALANCE_CHECK_S
+        # The budget is computed once, so the proven sizes must be known before its first use.
+        self._update_copies(observed, now_s)
+        self._update_disks(observed, now_s)
+
+    def _update_copies(self, observed: ClusterObservation, now_s: float) -> None:
+        paused = ((node, each.group) for node, each in observed.paused_copies)
+        observed.trends.starved_copies = self._starved_copies.update(paused, now_s)
+        proven = {shard: each for shard, each in self._proven_sizes.items() if each[1] > now_s}
+        for move in (each.job.spec.move for each in observed.move_jobs):
+            replica = observed.find_replica(move.to_node_id, move.shard)
+            if replica is not None and disk_budget.must_abandon(
+                observed, move.to_node_id, move.shard
+            ):
+                copy = replica.copy
+                size_bytes = max(copy.size_bytes, int(UNFINISHED_FACTOR * copy.received_bytes))
+                earlier_bytes, _ = proven.get(move.shard, (0, 0.0))
+                proven[move.shard] = max(size_bytes, earlier_bytes), now_s + PROVEN_SIZE_KEPT_S
+        self._proven_sizes = proven
+        observed.trends.proven_sizes = {shard: size for shard, (size, _) in proven.items()}
+
+    def _update_disks(self, observed: ClusterObservation, now_s: float) -> None:
+        crowded = {
+            node
+            for node, report in observed.reports.items()
+            if observed.is_reachable(node)
+            and (report.disk_full or report.disk_free_bytes < disk_budget.get_warning_floor(report))
+        }
+        sources = {each.job.spec.move.from_node_id for each in observed.running_moves}
+        reclaiming = {node for node in crowded - sources if observed.reports[node].disk_reclaiming}
+        reclaiming -= self._reclaiming_nodes.update(reclaiming, now_s)
+        if crowded:
+            get_disk = observed.budget.get_disk
+            recovering = set(map(get_disk, sources | reclaiming))
+            crowded = {node for node in crowded if get_disk(node) not in recovering}
+        observed.trends.crowded_nodes = self._crowded_nodes.update(crowded, now_s)

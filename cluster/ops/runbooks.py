@@ -66,6 +66,17 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
     ),
     "disk-full": _DISK,
     "disk-nearly-full": _DISK,
+    "waiting-for-space": AlarmRunbook(
+        "Enlarge the disk of the named node, free space on it, or add a host. The copies then "
+        "continue by themselves.",
+        ("mailraft node list", "mailraft job list --open"),
+        "docs/alerts.md#mailraftwaitingforspace",
+    ),
+    "no-spare-space": AlarmRunbook(
+        "Enlarge the disks or add a host, so that the replicas of a failed node can be rebuilt.",
+        ("mailraft node list",),
+        "docs/alerts.md#mailraftnosparespace",
+    ),
     "disk-slow": AlarmRunbook(
         "Drain the node while you look for a failing disk or for other processes that use it.",
         ("mailraft node drain NODE",),

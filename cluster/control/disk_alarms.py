@@ -1,0 +1,99 @@
+"""Raises alarms for copies that wait for disk space, and for those that a failure would need."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from mailraft.cluster.control import node_jobs
+from mailraft.cluster.control.disk_budget import DiskKey, SpaceShortage
+from mailraft.cluster.control.disk_placement import find_shortages_after_loss
+from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.cluster.control.topology.placement import ReplicaMove
+from mailraft.cluster.control.topology.zones import PlacementNode
+from mailraft.common.sizes import format_size
+from mailraft.node.common.interfaces import GroupId
+from mailraft.v1 import admin_pb2, cluster_pb2
+
+WAITING_FOR_SPACE = "waiting-for-space"
+NO_SPARE_SPACE = "no-spare-space"
+
+
+def iter_space_alarms(observed: ClusterObservation) -> Iterator[admin_pb2.Alarm]:
+    """Yield the alarms of the disk budget."""
+    if waiting := _describe_waiting_copies(observed):
+        yield admin_pb2.Alarm(
+            id=WAITING_FOR_SPACE,
+            severity=admin_pb2.ALARM_SEVERITY_WARNING,
+            message=f"copies of {len(waiting)} shards wait for disk space: {waiting[min(waiting)]}",
+            shards=sorted(waiting),
+        )
+    # One example suffices, and examining every node of a large cluster would take long.
+    if loss := next(_iter_unrecoverable_losses(observed), None):
+        nodes, shortages = loss
+        names = " and ".join(map(observed.get_name, sorted(nodes)))
+        size = format_size(sum(each.needed_bytes for each in shortages))
+        yield admin_pb2.Alarm(
+            id=NO_SPARE_SPACE,
+            severity=admin_pb2.ALARM_SEVERITY_WARNING,
+            message=(
+                f"after a loss of {names}, {len(shortages)} replicas with {size} could not be "
+                f"rebuilt for lack of disk space: {shortages[0]}"
+            ),
+            shards=sorted(each.shard for each in shortages),
+        )
+
+
+def _describe_waiting_copies(observed: ClusterObservation) -> dict[GroupId, str]:
+    shortages = list(observed.budget.waiting.values())
+    dead = node_jobs.list_dead_nodes(observed)
+    possible_replicas = observed.count_possible_replicas()
+    lacks_replicas = any(len(each.replicas) < possible_replicas for each in observed.map.shards)
+    kinds = {each.job.spec.WhichOneof("spec") for each in observed.jobs}
+    may_need_copies = dead or lacks_replicas or kinds & {"decommission", "promote", "rebalance"}
+    if may_need_copies and not _has_space_for_everything(observed):
+        shortages += node_jobs.plan_placement(observed, without=dead).waiting
+    waiting = {each.shard: str(each) for each in shortages}
+    for node, replica in observed.paused_copies:
+        missing = format_size(replica.copy.missing_bytes)
+        name = observed.get_name(node)
+        waiting[replica.group] = f"s{replica.group} needs at least {missing} more on {name}"
+    return waiting
+
+
+def _has_space_for_everything(observed: ClusterObservation) -> bool:
+    """Return whether each full node could store all shards, so that no plan must be computed."""
+    total_bytes = sum(observed.budget.estimate_copy(each.id) for each in observed.map.shards)
+    return total_bytes <= _get_least_available(observed)
+
+
+def _get_least_available(observed: ClusterObservation) -> float:
+    nodes = map(PlacementNode.from_proto, observed.map.nodes)
+    receivers = [each.id for each in nodes if each.can_accept and not each.witness]
+    return min(map(observed.budget.get_available, receivers), default=0)
+
+
+def _iter_unrecoverable_losses(
+    observed: ClusterObservation,
+) -> Iterator[tuple[set[int], list[SpaceShortage]]]:
+    """Yield the nodes of each disk whose replicas would not fit on the other disks."""
+    budget = observed.budget
+    disks = {
+        each.id: budget.get_disk(each.id)
+        for each in map(PlacementNode.from_proto, observed.map.nodes)
+        if each.can_hold and not observed.is_dead(each.id)
+    }
+    moving = {each.job.spec.move.shard for each in observed.running_moves}
+    moves = defaultdict[DiskKey, list[ReplicaMove]](list)
+    for shard in observed.map.shards:
+        for each in shard.replicas:
+            is_full_voter = each.role == cluster_pb2.REPLICA_ROLE_VOTER and not each.witness
+            if is_full_voter and each.node_id in disks and shard.id not in moving:
+                moves[disks[each.node_id]].append(ReplicaMove(shard.id, None, each.node_id))
+    least_bytes = _get_least_available(observed)
+    for disk, needed in moves.items():
+        if sum(budget.estimate_copy(each.shard) for each in needed) <= least_bytes:
+            continue
+        lost = {node for node in disks if disks[node] == disk}
+        if shortages := find_shortages_after_loss(observed, needed, lost):
+            yield lost, shortages
