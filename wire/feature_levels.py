@@ -100,7 +100,7 @@ EXPIRY = 5
 WEB_SESSIONS = 5
 # The weight of a node can be changed.
 NODE_WEIGHTS = 6
-# On a full disk, bodies have a short grace period, and a shortened undelete window is retroactive.
+# On a full disk, bodies have a short grace period, and expunged messages can be purged early.
 EARLY_PURGE = 6
 # A shard records the jumps of its clock, and can rewind it.
 CLOCK_JUMPS = 6
@@ -131,6 +131,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.GrantSummaryRecord": SHARING,
         "mailraft.internal.v1.UploadRecord.uploader": SHARING,
         "mailraft.internal.v1.UpdateAccount.end_web_sessions": WEB_SESSIONS,
+        "mailraft.v1.Settings.purge_when_full": EARLY_PURGE,
+        "mailraft.v1.LevelPolicy.purge_when_full": EARLY_PURGE,
         "mailraft.internal.v1.Command.purge_expunged": EARLY_PURGE,
         "mailraft.internal.v1.CollectBodies.short_grace": EARLY_PURGE,
         "mailraft.internal.v1.Command.expire_messages": EXPIRY,

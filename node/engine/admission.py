@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from mailraft.internal.v1 import command_pb2
 from mailraft.internal.v1.command_policy_pb2 import CommandPolicy
 from mailraft.node.common.command_policies import get_policy
-from mailraft.v1 import common_pb2
 from mailraft.wire.name_search import WEB_ACCOUNT
 
 # A gateway claims a queue entry by replacing it on the condition of its etag. A full disk accepts
@@ -47,8 +46,8 @@ def _adds_account(command: command_pb2.Command) -> bool:
 
 
 def _adds_mailbox(command: command_pb2.Command) -> bool:
-    # A mail client creates the Trash when it first deletes a message.
-    return command.create_mailbox.role != common_pb2.MAILBOX_ROLE_TRASH
+    # A first login or deletion creates the Trash and the like, of which an account has one each.
+    return not command.create_mailbox.role
 
 
 def _adds_copies(command: command_pb2.Command) -> bool:

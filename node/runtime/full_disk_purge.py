@@ -1,7 +1,7 @@
 """Frees the space of deleted mail sooner in the shards that have a replica on a full disk.
 
-The leader collects unreferenced bodies after a short grace period. It also purges the expunged
-messages whose undelete window has been shortened and has ended.
+The leader collects unreferenced bodies after a short grace period. With `purge_when_full`, it also
+purges the expunged messages whose undelete window has been shortened and has ended.
 """
 
 from __future__ import annotations
@@ -62,6 +62,8 @@ class FullDiskPurger:
             try:
                 await self._collect_bodies(replica)
                 for name, prefix in _scan_accounts(replica):
+                    if not self._policy().purge_when_full:
+                        break
                     await self._purge_account(replica, name, prefix)
             except errors.MailraftError as error:
                 log.info("shard %d: purging deleted mail is postponed: %s", replica.group, error)
@@ -79,7 +81,7 @@ class FullDiskPurger:
     async def _purge_account(self, replica: Replica, name: str, prefix: bytes) -> None:
         start = keys.expunged_record(prefix)
         end = keys.prefix_end(start[:-8])
-        while not replica.stopped:
+        while not replica.stopped and self._policy().purge_when_full:
             rows = list(islice(replica.view.scan(start, end), STEP_MESSAGES))
             if rows and (numbers := self._select_ended(replica, prefix, rows)):
                 action = command_pb2.PurgeExpunged(account_id=name, messages=numbers)

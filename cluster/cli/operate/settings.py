@@ -98,6 +98,12 @@ SETTINGS = (
         parse_duration_ms,
     ),
     ClusterSetting(
+        "purge_when_full",
+        "whether a full disk applies a shorter undelete window to earlier deletions",
+        _format_flag,
+        _parse_flag,
+    ),
+    ClusterSetting(
         "auto_split", "whether shards split and move automatically", _format_flag, _parse_flag
     ),
     ClusterSetting(

@@ -55,6 +55,8 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         unknown |= _SPLIT_FIELDS.intersection(request.fields)
     if head.feature_level < feature_levels.EXPIRY:
         unknown |= set(expiry.SETTINGS.values()).intersection(request.fields)
+    if head.feature_level < feature_levels.EARLY_PURGE:
+        unknown |= {"purge_when_full"}.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)

@@ -100,6 +100,7 @@ def build_level_policy(head: meta_pb2.MetaHeadRecord) -> cluster_pb2.LevelPolicy
         allow_accepted=head.settings.allow_accepted,
         default_max_bytes=head.settings.default_max_bytes,
         default_max_messages=head.settings.default_max_messages,
+        purge_when_full=head.settings.purge_when_full,
         auto_split=head.settings.auto_split,
         trash_expunge_after_ms=head.settings.trash_expunge_after_ms,
         junk_expunge_after_ms=head.settings.junk_expunge_after_ms,

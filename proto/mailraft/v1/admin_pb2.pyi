@@ -780,6 +780,7 @@ class Settings(_message.Message):
     SPLIT_WRITES_PER_S_FIELD_NUMBER: _builtins.int
     TRASH_EXPUNGE_AFTER_MS_FIELD_NUMBER: _builtins.int
     JUNK_EXPUNGE_AFTER_MS_FIELD_NUMBER: _builtins.int
+    PURGE_WHEN_FULL_FIELD_NUMBER: _builtins.int
     default_consistency: _common_pb2.Consistency.ValueType
     """The levels that apply if a request specifies none. If unset, they are SESSION and QUORUM."""
     default_ack: _common_pb2.AckLevel.ValueType
@@ -789,7 +790,8 @@ class Settings(_message.Message):
     """The number of voters per shard: 1, 3, 5 or 7."""
     undelete_window_ms: _builtins.int
     """How long expunged messages can be undeleted, unless the account or mailbox overrides it. 0
-    means 7 days. A change applies to messages that are expunged afterwards.
+    means 7 days. A change applies to messages that are expunged afterwards, except with
+    purge_when_full.
     """
     concurrent_moves: _builtins.int
     """The maximum number of replica moves that run at the same time in the cluster."""
@@ -836,6 +838,10 @@ class Settings(_message.Message):
     """
     junk_expunge_after_ms: _builtins.int
     """The same for the role JUNK."""
+    purge_when_full: _builtins.bool
+    """If true, a shortened undelete window also applies to messages that were expunged earlier, while
+    a replica of their shard has a full disk. Requires feature level 6.
+    """
     def __init__(
         self,
         *,
@@ -860,10 +866,11 @@ class Settings(_message.Message):
         split_writes_per_s: _builtins.int = ...,
         trash_expunge_after_ms: _builtins.int = ...,
         junk_expunge_after_ms: _builtins.int = ...,
+        purge_when_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "junk_expunge_after_ms", b"junk_expunge_after_ms", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "split_bytes", b"split_bytes", "split_writes_per_s", b"split_writes_per_s", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_accepted", b"allow_accepted", "auto_split", b"auto_split", "cold_after_ms", b"cold_after_ms", "cold_grace_ms", b"cold_grace_ms", "cold_pack_bytes", b"cold_pack_bytes", "cold_pack_wait_ms", b"cold_pack_wait_ms", "cold_recall", b"cold_recall", "cold_repack_after_ms", b"cold_repack_after_ms", "concurrent_moves", b"concurrent_moves", "default_ack", b"default_ack", "default_consistency", b"default_consistency", "default_max_bytes", b"default_max_bytes", "default_max_messages", b"default_max_messages", "etag", b"etag", "junk_expunge_after_ms", b"junk_expunge_after_ms", "purge_when_full", b"purge_when_full", "replace_after_ms", b"replace_after_ms", "replicas_per_shard", b"replicas_per_shard", "split_bytes", b"split_bytes", "split_writes_per_s", b"split_writes_per_s", "trash_expunge_after_ms", b"trash_expunge_after_ms", "undelete_window_ms", b"undelete_window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
