@@ -261,6 +261,8 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.Hello.from_address": "older nodes ignore it",
         "mailraft.internal.v1.ErasureRecord": "it is local, and older nodes ignore its key",
         "mailraft.internal.v1.ArchivePositionsRecord": "older nodes ignore its local key",
+        "mailraft.internal.v1.ReportRequest.verify": "older nodes report without a test",
+        "mailraft.internal.v1.ReportResponse.voting": "without it, a node's links are unknown",
         "mailraft.internal.v1.AppendReply.batching": "older nodes send the commit index promptly",
         "mailraft.internal.v1.AppendReply.apply_backlog": "older nodes choose a target without it",
         "mailraft.internal.v1.ReportResponse.clocks": "older controllers raise no alarm for it",

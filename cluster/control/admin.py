@@ -15,6 +15,7 @@ from mailraft.cluster.control.metagroup import MetaGroup, compute_fingerprint
 from mailraft.cluster.control.moves import UNAPPLIED_ENTRIES_MAX, count_unapplied_entries
 from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.overview import build_overview
+from mailraft.cluster.control.safe_to_stop import check_stop
 from mailraft.cluster.control.topology.witnesses import select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
 from mailraft.cluster.control.upgrades import choose_level, get_enabled_level
@@ -42,6 +43,15 @@ class AdminHandlers:
         self, request: admin_pb2.GetClusterStatusRequest, call: HandlerCall
     ) -> admin_pb2.GetClusterStatusResponse:
         return build_overview(await self._get_observation())
+
+    async def CheckSafeToStop(
+        self, request: admin_pb2.CheckSafeToStopRequest, call: HandlerCall
+    ) -> admin_pb2.CheckSafeToStopResponse:
+        cluster_map = self._meta.local_map
+        if all(each.id != request.node_id for each in cluster_map.nodes):
+            raise errors.NodeNotFoundError(f"there is no node {request.node_id}")
+        obstacles = await check_stop(cluster_map, request.node_id, self._controller.stub)
+        return admin_pb2.CheckSafeToStopResponse(safe=not obstacles, obstacles=obstacles)
 
     async def ListDominantAccounts(
         self, request: admin_pb2.ListDominantAccountsRequest, call: HandlerCall

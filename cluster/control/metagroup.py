@@ -15,7 +15,7 @@ from mailraft.node.common.interfaces import META_GROUP, View, get_node_number
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert
-from mailraft.v1 import common_pb2, error_pb2
+from mailraft.v1 import cluster_pb2, common_pb2, error_pb2
 from mailraft.wire import errors, feature_levels
 
 
@@ -39,6 +39,11 @@ class MetaGroup:
     def is_leader(self) -> bool:
         replica = self._meta()
         return replica is not None and not replica.stopped and replica.leadership.leading
+
+    @property
+    def local_map(self) -> cluster_pb2.ClusterMap:
+        """This node's copy of the cluster map, which is available without a leader."""
+        return self._maps.current()
 
     def check_leader(self) -> None:
         """Raise NotLeaderError, with a leader hint, unless this node leads the meta group."""

@@ -32,6 +32,8 @@ class ClusterTrends:
     # The shards whose split was cancelled recently.
     paused_shards: frozenset[GroupId] = frozenset()
     is_rebalance_due: bool = False
+    # The voters that have stayed behind their leaders.
+    lagging_replicas: frozenset[tuple[GroupId, ReplicaId]] = frozenset()
     # The nodes whose disks have stayed nearly full although no replica was leaving them.
     crowded_nodes: frozenset[int] = frozenset()
     # The node and the shard of each copy that has lacked disk space for a while.
@@ -143,6 +145,15 @@ class ClusterObservation:
             if each.writes_per_s and self.is_reachable(node):
                 rates[group] = rates.get(group, 0.0) + each.writes_per_s
         return rates
+
+    @cached_property
+    def links(self) -> dict[int, dict[int, control_pb2.LinkReport]]:
+        """The links that the reachable nodes report, by peer and then by reporting node."""
+        links: dict[int, dict[int, control_pb2.LinkReport]] = {}
+        for number in filter(self.is_reachable, self.reports):
+            for each in self.reports[number].voting.links:
+                links.setdefault(each.node_id, {})[number] = each
+        return links
 
     def get_size(self, group: GroupId) -> int:
         """Return the bytes of mail in a shard, or 0 if they have not been counted yet."""
