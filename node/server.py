@@ -35,12 +35,15 @@ from mailraft.node.admin.backup import BackupService
 from mailraft.node.admin.cold_storage import ColdState, ColdStateCollector, ColdStorageService
 from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.admin.control import ControlService
+from mailraft.node.admin.disk_probe import DiskProbe
 from mailraft.node.admin.hot_spots import HotSpots
 from mailraft.node.admin.inspect import InspectService
 from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.packs import PackService
+from mailraft.node.admin.readiness import check_readiness
 from mailraft.node.admin.search_index import SearchIndexService
 from mailraft.node.admin.store_tokens import StoreTokens
+from mailraft.node.admin.voting import VotingMonitor
 from mailraft.node.cold.access import ColdAccess, ColdOptions
 from mailraft.node.cold.disk_check import RESERVE_FACTOR
 from mailraft.node.cold.monitor import AccessMonitor
@@ -136,9 +139,6 @@ from mailraft.wire.server.rpc_metrics import RpcMetrics
 from mailraft.wire.server.slow_log import SlowLog
 from mailraft.wire.slots import compute_slot
 
-# A node whose flush takes longer than this reports that it is not ready, so that it receives no
-# calls.
-FLUSH_HUNG_S = 2.0
 # The limits on concurrent calls and streams. Further callers receive OVERLOADED. One call may carry
 # a batch of 256 requests.
 CALLS_MAX = 4_096
@@ -243,6 +243,7 @@ class NodeServer:
             self._snapshot_receiver = SnapshotReceiver(maps, runtime)
             self._channels = ChannelCache(options.credentials)
             self._positions = PositionExchange(maps, runtime, self._channels)
+            self._voting = VotingMonitor(maps, runtime, DiskProbe(directory, now_s))
             # Open the replicas.
             files = FileDamageHandler(directory, maps, self._abort)
             self._store.on_damage(files.on_damage)
@@ -371,6 +372,7 @@ class NodeServer:
         server = self._new_server()
         page_cache = pages.PageCache(options.page_cache_bytes)
         options.registry.register(page_cache)
+        options.registry.register(self._voting)
         health_service = await services.register(
             server,
             self,
@@ -491,24 +493,10 @@ class NodeServer:
         """Return the readiness checks by name, each with its reason for failing or "" if it
         passes.
         """
-        replicas = list(self._runtime.replicas.values())
-        stopped = [str(each.group) for each in replicas if each.stopped]
-        leaderless = [str(each.group) for each in replicas if not each.leadership.leader]
-        behind = [
-            str(each.group) for each in replicas if not (each.stopped or each.has_caught_up())
-        ]
-        hung_s = self._runtime.current_flush_s
         return {
             "serving": "shutting down" if self._stopping.is_set() else "",
             "clock": "skewed against the clocks of its peers" if self._clocks.is_skewed else "",
-            "disk": f"a flush has been running for {hung_s:.1f} s" if hung_s > FLUSH_HUNG_S else "",
-            "replicas": f"the replica has stopped for shard {', '.join(stopped)}"
-            if stopped
-            else "",
-            "leaders": f"no leader is known for shard {', '.join(leaderless)}"
-            if leaderless
-            else "",
-            "data": f"still catching up on shard {', '.join(behind)}" if behind else "",
+            **check_readiness(self._runtime, self._voting),
         }
 
     def start_task(self, task: BackgroundTask) -> None:
@@ -642,6 +630,7 @@ class NodeServer:
             cold=cold,
             splitter=self.splitter,
             version=self._version,
+            voting=self._voting,
             auto_rebalance=self._options.auto_rebalance,
             disk_device=options.data_dir.stat().st_dev,
             last_backup=last_backup,

@@ -16,6 +16,7 @@ from mailraft.node.admin.cold_storage import ColdState
 from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.replica_sizes import estimate_replica_sizes, measure_live_bytes
 from mailraft.node.admin.sizes import ShardSizes
+from mailraft.node.admin.voting import VotingMonitor
 from mailraft.node.admin.write_rates import WriteRates
 from mailraft.node.common.interfaces import META_GROUP, ClusterView, GroupId
 from mailraft.node.common.throttle import LoopLag
@@ -51,6 +52,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         repairs: RepairManager,
         cold: ColdState,
         splitter: Splitter,
+        voting: VotingMonitor,
         version: str,
         auto_rebalance: bool,
         disk_device: int,
@@ -65,12 +67,14 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._disk_device = disk_device
         self._copy_space = runtime.copy_space
         self._sizes = ShardSizes(self._store.view)
+        self._voting = voting
         self._rates = WriteRates(now_s())
 
     async def Report(  # noqa: N802  # the name of the RPC
         self, request: control_pb2.ReportRequest, context: Context
     ) -> control_pb2.ReportResponse:
         await require_node_certificate(context, self._view)
+        voting = await self._voting.verify() if request.verify else self._voting.report()
         usage = self._store.disk_usage()
         if now_s() - self._used_s > SIZE_AGE_S:
             self._used_s = now_s()
@@ -95,6 +99,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             clock_ahead_ms=self._clocks.skew_ms(),
             loop_lag_ms=self._lag.worst_ms,
             flush_ms=self._runtime.flush_ms,
+            voting=voting,
             repairing=self._repairs.quarantine_reason,
             damage=self._repairs.damage,
             kept_copies=self._repairs.copies.kept_names,

@@ -15,8 +15,8 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from imap_gateway import run_single_node
-from mailraft.node import server as node_server
 from mailraft.node import services
+from mailraft.node.admin import readiness
 from mailraft.router.server import service
 from mailraft.wire.credentials import Insecure
 from three_nodes import SHARD, ThreeNodes, wait_until
@@ -89,7 +89,7 @@ async def test_a_stopped_replica(nodes: ThreeNodes) -> None:
 @pytest.mark.slow
 async def test_a_disk_that_hangs(nodes: ThreeNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node is not ready while a disk flush hangs, and becomes ready again afterwards."""
-    monkeypatch.setattr(node_server, "FLUSH_HUNG_S", 0.1)
+    monkeypatch.setattr(readiness, "FLUSH_HUNG_S", 0.1)
     store = nodes.store(nodes.leader)
     flush = store.flush
 
