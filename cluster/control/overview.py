@@ -6,9 +6,11 @@ An alarm keeps its id for as long as its cause persists. If the meta group has n
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 
+from mailraft.cluster.control import voters
 from mailraft.cluster.control.disk_alarms import iter_space_alarms
 from mailraft.cluster.control.moves import is_caught_up
 from mailraft.cluster.control.node_jobs import META_REPLICATION
@@ -28,19 +30,13 @@ LOOP_LAG_ALARM_MS = 1_000
 # A witness briefly keeps a few entries of each shard even while all replicas are healthy.
 RETAINED_ALARM_ENTRIES = 1_000
 LISTED_SHARDS_MAX = 5
-# Keyed by group and replica ID, because a node may still hold an earlier incarnation of a replica.
-Reports = Mapping[tuple[int, int], control_pb2.ReplicaReport]
-_LIVE = (cluster_pb2.REPLICA_STATE_LEADING, cluster_pb2.REPLICA_STATE_FOLLOWING)
+# The other problems of a voter have alarms of their own, or end with the node's process.
+_ALARMING_PROBLEMS = (voters.DISK_FAILED, voters.DISCONNECTED, voters.REJOINING, voters.LAGGING)
 _WARNING, _CRITICAL = admin_pb2.ALARM_SEVERITY_WARNING, admin_pb2.ALARM_SEVERITY_CRITICAL
 
 
 def build_overview(observed: ClusterObservation) -> admin_pb2.GetClusterStatusResponse:
     """Return the status of all nodes and shards, and the active alarms."""
-    replicas = {
-        (each.group, each.replica_id): each
-        for report in observed.reports.values()
-        for each in report.replicas
-    }
     hosts = len(
         {
             node.host_key
@@ -51,8 +47,8 @@ def build_overview(observed: ClusterObservation) -> admin_pb2.GetClusterStatusRe
     # A host holds at most one replica.
     per_shard = observed.count_possible_replicas()
     shards = [
-        _build_shard_status(observed, observed.map.meta, replicas, min(META_REPLICATION, hosts)),
-        *(_build_shard_status(observed, each, replicas, per_shard) for each in observed.map.shards),
+        _build_shard_status(observed, observed.map.meta, min(META_REPLICATION, hosts)),
+        *(_build_shard_status(observed, each, per_shard) for each in observed.map.shards),
     ]
     # The per-node counts are about mail, so they exclude the meta group.
     mail_shards = [each.shard for each in shards if each.shard.id != META_GROUP]
@@ -95,9 +91,9 @@ def _build_node_status(
 
 
 def _build_shard_status(
-    observed: ClusterObservation, group: cluster_pb2.Shard, reports: Reports, desired_voters: int
+    observed: ClusterObservation, group: cluster_pb2.Shard, desired_voters: int
 ) -> cluster_pb2.ShardStatus:
-    leader = observed.find_leader(group.id)
+    leader = observed.find_leader(group.id) or voters.infer_leader(observed, group)
     status = cluster_pb2.ShardStatus(
         shard=group,
         size_bytes=observed.get_size(group.id),
@@ -115,41 +111,43 @@ def _build_shard_status(
         )
         status.shard.leader.CopyFrom(hint)
         status.commit_index = leader.applied_index
-    live = voters = 0
+    problems = {
+        each.replica_id: voters.find_problem(observed, group.id, each.replica_id)
+        for each in group.replicas
+    }
     for replica in group.replicas:
-        report = reports.get((group.id, replica.replica_id))
-        state = _get_replica_state(observed, replica, report)
+        report = voters.find_report(observed, group.id, replica.replica_id)
         status.replicas.add(
             replica_id=replica.replica_id,
-            state=state,
+            state=_get_replica_state(report, problems[replica.replica_id]),
             applied_index=report.applied_index if report is not None else 0,
             durable_index=durable.get(replica.replica_id, 0),
             heard_age_ms=int(observed.report_age_s.get(replica.node_id, 0.0) * 1000),
         )
-        if replica.role != cluster_pb2.REPLICA_ROLE_LEARNER:
-            voters += 1
-            live += state in _LIVE
-    status.available = leader is not None and live > voters // 2
-    status.under_replicated = live < max(1, desired_voters)
+    members = voters.list_voters(group)
+    if leader is not None:
+        # A voter that lags still acknowledges entries, so it only delays writes.
+        voting = {each for each in members if problems[each] in (None, voters.LAGGING)}
+        if problems.get(leader.replica_id) is voters.SILENT:  # Its followers still reach it.
+            voting.add(leader.replica_id)
+        status.available = len(voting) > len(members) // 2
+    live = [each for each in members if problems[each] is None]
+    # Two followers without a link cannot elect one of them when the leader fails.
+    lacks_link = any(
+        voters.is_link_down(observed, *pair) for pair in itertools.combinations(live, 2)
+    )
+    status.under_replicated = lacks_link or len(live) < max(1, desired_voters)
     return status
 
 
 def _get_replica_state(
-    observed: ClusterObservation,
-    replica: cluster_pb2.Replica,
-    report: control_pb2.ReplicaReport | None,
+    report: control_pb2.ReplicaReport | None, problem: voters.VoterProblem | None
 ) -> cluster_pb2.ReplicaState.ValueType:
-    if not observed.is_reachable(replica.node_id):
-        return cluster_pb2.REPLICA_STATE_UNREACHABLE
-    if report is None:
-        return cluster_pb2.REPLICA_STATE_UNSPECIFIED
-    if report.stopped:
-        return cluster_pb2.REPLICA_STATE_CORRUPT
-    if report.fetching:
-        return cluster_pb2.REPLICA_STATE_INSTALLING
-    return (
-        cluster_pb2.REPLICA_STATE_LEADING if report.leading else cluster_pb2.REPLICA_STATE_FOLLOWING
-    )
+    if problem is not None:
+        return problem.state
+    if report is not None and report.leading:
+        return cluster_pb2.REPLICA_STATE_LEADING
+    return cluster_pb2.REPLICA_STATE_FOLLOWING
 
 
 # ---- alarms ----------------------------------------------------------------------------------
@@ -218,6 +216,7 @@ def _iter_node_alarms(
         )
     for kind, message, shards in (
         *_iter_data_alarms(report, differing),
+        *_iter_voting_alarms(observed, report),
         *_iter_witness_alarms(observed, report),
         *_iter_cold_alarms(report),
     ):
@@ -269,6 +268,29 @@ def _iter_data_alarms(
             "replica-differs",
             f"has diverged from its peers in {_format_shards(differs)}",
             differs,
+        )
+
+
+def _iter_voting_alarms(
+    observed: ClusterObservation, report: control_pb2.ReportResponse
+) -> Iterator[tuple[str, str, list[int]]]:
+    """Yield the alarms about a node that responds, but cannot take part in its quorums."""
+    if peers := voters.list_disconnected_peers(observed, report.node_id):
+        names = ", ".join(map(observed.get_name, peers))
+        yield "link-down", f"cannot exchange Raft messages with {names}", []
+    affected: dict[str, list[int]] = {}
+    for each in report.replicas:
+        group = observed.group(each.group)
+        if group is not None and each.replica_id in voters.list_voters(group):
+            problem = voters.find_problem(observed, each.group, each.replica_id)
+            if problem is not None and problem in _ALARMING_PROBLEMS:
+                affected.setdefault(problem.text, []).append(each.group)
+    if affected:
+        causes = (f"{text} in {_format_shards(shards)}" for text, shards in affected.items())
+        yield (
+            "replica-not-ready",
+            ", and ".join(causes),
+            sorted(itertools.chain(*affected.values())),
         )
 
 

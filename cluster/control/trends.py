@@ -11,6 +11,7 @@ from typing import Generic, TypeVar
 
 from mailraft.cluster.control import disk_budget, leader_load, split_policy
 from mailraft.cluster.control.observed import ClusterObservation
+from mailraft.cluster.control.replication_lag import ReplicationLagTracker
 from mailraft.internal.v1.split_pb2 import SPLIT_PHASE_COMMITTED
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.runtime.copy_space import UNFINISHED_FACTOR
@@ -51,6 +52,7 @@ class TrendTracker:
         self._busy_nodes = _ConditionTimer[int](SUSTAINED_S)
         self._paused_until_s: dict[GroupId, float] = {}
         self._next_rebalance_s = 0.0
+        self._lag = ReplicationLagTracker()
         self._starved_copies = _ConditionTimer[tuple[int, GroupId]](SHORTAGE_S)
         self._crowded_nodes = _ConditionTimer[int](SHORTAGE_S)
         self._reclaiming_nodes = _ConditionTimer[int](RECLAIM_S)
@@ -76,6 +78,7 @@ class TrendTracker:
         self._paused_until_s = {
             s: end_s for s, end_s in self._paused_until_s.items() if end_s > now_s
         }
+        trends.lagging_replicas = self._lag.update(observed, now_s)
         trends.paused_shards = frozenset(self._paused_until_s)
         trends.is_rebalance_due = observed.settings.auto_split and now_s >= self._next_rebalance_s
         if trends.is_rebalance_due:

@@ -49,6 +49,18 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft doctor",),
         "docs/runbooks/disk-replaced.md",
     ),
+    "link-down": AlarmRunbook(
+        "Check the firewall, the routes and the name resolution between the nodes, in both "
+        "directions. Until then, do not stop another node.",
+        ("mailraft doctor", "mailraft check perf"),
+        "docs/alerts.md#mailraftlinkdown",
+    ),
+    "replica-not-ready": AlarmRunbook(
+        "Check the node's disk and links. A rejoining replica needs all other replicas of its "
+        "shard. Until it has caught up, do not stop another node.",
+        ("mailraft node status NODE", "mailraft doctor"),
+        "docs/alerts.md#mailraftreplicanotvoting",
+    ),
     "node-too-old": AlarmRunbook(
         "Install the release of the other nodes on this node's host.",
         ("mailraft upgrade status",),
