@@ -30,6 +30,35 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _StopObstacleKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _StopObstacleKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StopObstacleKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    STOP_OBSTACLE_KIND_UNSPECIFIED: _StopObstacleKind.ValueType  # 0
+    STOP_OBSTACLE_KIND_NO_QUORUM: _StopObstacleKind.ValueType  # 1
+    """The other voters are not known to form a quorum."""
+    STOP_OBSTACLE_KIND_TOO_FEW_VOTERS: _StopObstacleKind.ValueType  # 2
+    """The shard has fewer than three voters, so it needs all of them."""
+    STOP_OBSTACLE_KIND_UNAVAILABLE: _StopObstacleKind.ValueType  # 3
+    """The shard has no quorum with the node either."""
+    STOP_OBSTACLE_KIND_UNVERIFIED: _StopObstacleKind.ValueType  # 4
+    """The other voters are healthy, but their release does not report the links between them."""
+
+class StopObstacleKind(_StopObstacleKind, metaclass=_StopObstacleKindEnumTypeWrapper): ...
+
+STOP_OBSTACLE_KIND_UNSPECIFIED: StopObstacleKind.ValueType  # 0
+STOP_OBSTACLE_KIND_NO_QUORUM: StopObstacleKind.ValueType  # 1
+"""The other voters are not known to form a quorum."""
+STOP_OBSTACLE_KIND_TOO_FEW_VOTERS: StopObstacleKind.ValueType  # 2
+"""The shard has fewer than three voters, so it needs all of them."""
+STOP_OBSTACLE_KIND_UNAVAILABLE: StopObstacleKind.ValueType  # 3
+"""The shard has no quorum with the node either."""
+STOP_OBSTACLE_KIND_UNVERIFIED: StopObstacleKind.ValueType  # 4
+"""The other voters are healthy, but their release does not report the links between them."""
+Global___StopObstacleKind: _TypeAlias = StopObstacleKind  # noqa: Y015
+
 class _AlarmSeverity:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -50,6 +79,80 @@ ALARM_SEVERITY_WARNING: AlarmSeverity.ValueType  # 1
 ALARM_SEVERITY_CRITICAL: AlarmSeverity.ValueType  # 2
 """Some messages currently cannot be read or written."""
 Global___AlarmSeverity: _TypeAlias = AlarmSeverity  # noqa: Y015
+
+@_typing.final
+class CheckSafeToStopRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckSafeToStopRequest: _TypeAlias = CheckSafeToStopRequest  # noqa: Y015
+
+@_typing.final
+class CheckSafeToStopResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SAFE_FIELD_NUMBER: _builtins.int
+    OBSTACLES_FIELD_NUMBER: _builtins.int
+    safe: _builtins.bool
+    """True if the node can be stopped, in which case there are no obstacles."""
+    @_builtins.property
+    def obstacles(self) -> _containers.RepeatedCompositeFieldContainer[Global___StopObstacle]:
+        """At most one obstacle for each shard, sorted by shard."""
+
+    def __init__(
+        self,
+        *,
+        safe: _builtins.bool = ...,
+        obstacles: _abc.Iterable[Global___StopObstacle] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["obstacles", b"obstacles", "safe", b"safe"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckSafeToStopResponse: _TypeAlias = CheckSafeToStopResponse  # noqa: Y015
+
+@_typing.final
+class StopObstacle(_message.Message):
+    """The reason why one shard may not survive the stop of a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    """The shard, or 0 for the meta group."""
+    kind: Global___StopObstacleKind.ValueType
+    cause: _builtins.str
+    """The cause, for people to read."""
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        kind: Global___StopObstacleKind.ValueType = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "kind", b"kind", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StopObstacle: _TypeAlias = StopObstacle  # noqa: Y015
 
 @_typing.final
 class GetClusterStatusRequest(_message.Message):

@@ -39,6 +39,11 @@ class AdminServiceStub:
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusResponse.FromString,
                 _registered_method=True)
+        self.CheckSafeToStop = channel.unary_unary(
+                '/mailraft.v1.AdminService/CheckSafeToStop',
+                request_serializer=mailraft_dot_v1_dot_admin__pb2.CheckSafeToStopRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_admin__pb2.CheckSafeToStopResponse.FromString,
+                _registered_method=True)
         self.ListDominantAccounts = channel.unary_unary(
                 '/mailraft.v1.AdminService/ListDominantAccounts',
                 request_serializer=mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsRequest.SerializeToString,
@@ -112,6 +117,15 @@ class AdminServiceServicer:
     def GetClusterStatus(self, request, context):
         """Returns the status of the cluster, which the leader of the meta group collects from every node
         twice per second.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckSafeToStop(self, request, context):
+        """Checks whether every shard and the meta group keep a quorum if a node stops now. Any node
+        serves this call by querying all nodes, which takes up to five seconds. The result reserves
+        nothing, so stop one node at a time. Errors: NODE_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -226,6 +240,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_admin__pb2.GetClusterStatusResponse.SerializeToString,
             ),
+            'CheckSafeToStop': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckSafeToStop,
+                    request_deserializer=mailraft_dot_v1_dot_admin__pb2.CheckSafeToStopRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_admin__pb2.CheckSafeToStopResponse.SerializeToString,
+            ),
             'ListDominantAccounts': grpc.unary_unary_rpc_method_handler(
                     servicer.ListDominantAccounts,
                     request_deserializer=mailraft_dot_v1_dot_admin__pb2.ListDominantAccountsRequest.FromString,
@@ -319,6 +338,33 @@ class AdminService:
             '/mailraft.v1.AdminService/GetClusterStatus',
             mailraft_dot_v1_dot_admin__pb2.GetClusterStatusRequest.SerializeToString,
             mailraft_dot_v1_dot_admin__pb2.GetClusterStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckSafeToStop(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.AdminService/CheckSafeToStop',
+            mailraft_dot_v1_dot_admin__pb2.CheckSafeToStopRequest.SerializeToString,
+            mailraft_dot_v1_dot_admin__pb2.CheckSafeToStopResponse.FromString,
             options,
             channel_credentials,
             insecure,

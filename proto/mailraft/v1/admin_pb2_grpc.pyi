@@ -42,6 +42,11 @@ class AdminServiceStub:
     """Returns the status of the cluster, which the leader of the meta group collects from every node
     twice per second.
     """
+    CheckSafeToStop: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CheckSafeToStopRequest, _admin_pb2.CheckSafeToStopResponse]
+    """Checks whether every shard and the meta group keep a quorum if a node stops now. Any node
+    serves this call by querying all nodes, which takes up to five seconds. The result reserves
+    nothing, so stop one node at a time. Errors: NODE_NOT_FOUND.
+    """
     ListDominantAccounts: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListDominantAccountsRequest, _admin_pb2.ListDominantAccountsResponse]
     """Lists the accounts that are too large or too busy to be helped by a split of their shard."""
     AddNode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddNodeRequest, _admin_pb2.AddNodeResponse]
@@ -93,6 +98,11 @@ class AdminServiceAsyncStub(AdminServiceStub):
     GetClusterStatus: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetClusterStatusRequest, _admin_pb2.GetClusterStatusResponse]  # type: ignore[assignment]
     """Returns the status of the cluster, which the leader of the meta group collects from every node
     twice per second.
+    """
+    CheckSafeToStop: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckSafeToStopRequest, _admin_pb2.CheckSafeToStopResponse]  # type: ignore[assignment]
+    """Checks whether every shard and the meta group keep a quorum if a node stops now. Any node
+    serves this call by querying all nodes, which takes up to five seconds. The result reserves
+    nothing, so stop one node at a time. Errors: NODE_NOT_FOUND.
     """
     ListDominantAccounts: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListDominantAccountsRequest, _admin_pb2.ListDominantAccountsResponse]  # type: ignore[assignment]
     """Lists the accounts that are too large or too busy to be helped by a split of their shard."""
@@ -148,6 +158,17 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_admin_pb2.GetClusterStatusResponse, _abc.Awaitable[_admin_pb2.GetClusterStatusResponse]]:
         """Returns the status of the cluster, which the leader of the meta group collects from every node
         twice per second.
+        """
+
+    @_abc_1.abstractmethod
+    def CheckSafeToStop(
+        self,
+        request: _admin_pb2.CheckSafeToStopRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CheckSafeToStopResponse, _abc.Awaitable[_admin_pb2.CheckSafeToStopResponse]]:
+        """Checks whether every shard and the meta group keep a quorum if a node stops now. Any node
+        serves this call by querying all nodes, which takes up to five seconds. The result reserves
+        nothing, so stop one node at a time. Errors: NODE_NOT_FOUND.
         """
 
     @_abc_1.abstractmethod

@@ -98,9 +98,9 @@ class _ReplicaStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReplicaS
     REPLICA_STATE_LEADING: _ReplicaState.ValueType  # 1
     REPLICA_STATE_FOLLOWING: _ReplicaState.ValueType  # 2
     REPLICA_STATE_INSTALLING: _ReplicaState.ValueType  # 3
-    """The replica is receiving a snapshot."""
+    """The replica is catching up, from a snapshot or from the log, or cannot vote yet."""
     REPLICA_STATE_UNREACHABLE: _ReplicaState.ValueType  # 4
-    """The replica has not responded recently."""
+    """The replica has not responded recently, or cannot acknowledge entries to its leader."""
     REPLICA_STATE_CORRUPT: _ReplicaState.ValueType  # 5
     """The replica found corruption in its data or diverged from its peers. It is quarantined until it
     is replaced.
@@ -112,9 +112,9 @@ REPLICA_STATE_UNSPECIFIED: ReplicaState.ValueType  # 0
 REPLICA_STATE_LEADING: ReplicaState.ValueType  # 1
 REPLICA_STATE_FOLLOWING: ReplicaState.ValueType  # 2
 REPLICA_STATE_INSTALLING: ReplicaState.ValueType  # 3
-"""The replica is receiving a snapshot."""
+"""The replica is catching up, from a snapshot or from the log, or cannot vote yet."""
 REPLICA_STATE_UNREACHABLE: ReplicaState.ValueType  # 4
-"""The replica has not responded recently."""
+"""The replica has not responded recently, or cannot acknowledge entries to its leader."""
 REPLICA_STATE_CORRUPT: ReplicaState.ValueType  # 5
 """The replica found corruption in its data or diverged from its peers. It is quarantined until it
 is replaced.
@@ -812,7 +812,9 @@ class ShardStatus(_message.Message):
     available: _builtins.bool
     """True if enough voters are reachable to accept writes."""
     under_replicated: _builtins.bool
-    """True if fewer voters are alive than configured. Set only by GetClusterStatus."""
+    """True if fewer voters than configured are up to date and able to vote, or if two voters cannot
+    reach each other. Set only by GetClusterStatus.
+    """
     writes_per_s: _builtins.float
     """The estimated writes per second, averaged over about a minute. Set only by GetClusterStatus."""
     @_builtins.property

@@ -29,15 +29,19 @@ class ReportRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    VERIFY_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
+    verify: _builtins.bool
+    """If true, the node tests its links and its disk now, which can take a second."""
     def __init__(
         self,
         *,
         cluster_id: _builtins.str = ...,
+        verify: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "verify", b"verify"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -75,6 +79,7 @@ class ReportResponse(_message.Message):
     DISK_LIVE_BYTES_FIELD_NUMBER: _builtins.int
     DISK_DEVICE_FIELD_NUMBER: _builtins.int
     DISK_RECLAIMING_FIELD_NUMBER: _builtins.int
+    VOTING_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     version: _builtins.str
     feature_level: _builtins.int
@@ -140,6 +145,10 @@ class ReportResponse(_message.Message):
 
     @_builtins.property
     def clocks(self) -> _clock_pb2.ClockReport: ...
+    @_builtins.property
+    def voting(self) -> Global___VotingReport:
+        """Absent before release 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -171,16 +180,75 @@ class ReportResponse(_message.Message):
         disk_live_bytes: _builtins.int = ...,
         disk_device: _builtins.int = ...,
         disk_reclaiming: _builtins.bool = ...,
+        voting: Global___VotingReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "clocks", b"clocks", "disk_reserve_bytes", b"disk_reserve_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "backup_status", b"backup_status", "clocks", b"clocks", "disk_reserve_bytes", b"disk_reserve_bytes", "voting", b"voting"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes", "address", b"address", "auto_rebalance", b"auto_rebalance", "backup_status", b"backup_status", "clock_ahead_ms", b"clock_ahead_ms", "clocks", b"clocks", "cold_problem", b"cold_problem", "cold_shared_shards", b"cold_shared_shards", "cold_stall_cause", b"cold_stall_cause", "cold_stalled_shards", b"cold_stalled_shards", "damage", b"damage", "disk_device", b"disk_device", "disk_free_bytes", b"disk_free_bytes", "disk_full", b"disk_full", "disk_live_bytes", b"disk_live_bytes", "disk_reclaiming", b"disk_reclaiming", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_total_bytes", b"disk_total_bytes", "disk_used_bytes", b"disk_used_bytes", "epoch", b"epoch", "feature_level", b"feature_level", "flush_ms", b"flush_ms", "kept_copies", b"kept_copies", "last_backup_time_ms", b"last_backup_time_ms", "loop_lag_ms", b"loop_lag_ms", "node_id", b"node_id", "repairing", b"repairing", "replicas", b"replicas", "version", b"version", "voting", b"voting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_reserve_bytes: _TypeAlias = _typing.Literal["disk_reserve_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_reserve_bytes: _TypeAlias = _typing.Literal["_disk_reserve_bytes", b"_disk_reserve_bytes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_reserve_bytes) -> _WhichOneofReturnType__disk_reserve_bytes | None: ...
 
 Global___ReportResponse: _TypeAlias = ReportResponse  # noqa: Y015
+
+@_typing.final
+class VotingReport(_message.Message):
+    """The conditions of a node that decide whether its replicas can take part in a quorum."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LINKS_FIELD_NUMBER: _builtins.int
+    DISK_PROBLEM_FIELD_NUMBER: _builtins.int
+    SHUTTING_DOWN_FIELD_NUMBER: _builtins.int
+    disk_problem: _builtins.str
+    """Why the node cannot make a write durable. Empty if it can."""
+    shutting_down: _builtins.bool
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkReport]: ...
+    def __init__(
+        self,
+        *,
+        links: _abc.Iterable[Global___LinkReport] | None = ...,
+        disk_problem: _builtins.str = ...,
+        shutting_down: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_problem", b"disk_problem", "links", b"links", "shutting_down", b"shutting_down"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VotingReport: _TypeAlias = VotingReport  # noqa: Y015
+
+@_typing.final
+class LinkReport(_message.Message):
+    """The state of the Raft streams between a node and one peer, in both directions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    UP_FIELD_NUMBER: _builtins.int
+    SILENT_MS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    up: _builtins.bool
+    """True if the peer acknowledges heartbeats in time."""
+    silent_ms: _builtins.int
+    """The age of the last heartbeat that the peer acknowledged, or the uptime if there is none."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+        up: _builtins.bool = ...,
+        silent_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "silent_ms", b"silent_ms", "up", b"up"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LinkReport: _TypeAlias = LinkReport  # noqa: Y015
 
 @_typing.final
 class ReplicaReport(_message.Message):
