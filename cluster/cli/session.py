@@ -124,7 +124,7 @@ class CommandSession:
         connection = self.checked_connection
         if reachability.are_nodes_hidden(connection.target, connection.credentials):
             raise UnreachableError(
-                f"this command must connect to the nodes, but only {connection.target} is reachable",
+                f"this command must call the nodes, but only {connection.target} is reachable",
                 "run it on a machine that reaches the addresses in `mailraft node list`",
             )
         return connection.credentials

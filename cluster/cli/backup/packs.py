@@ -137,5 +137,5 @@ async def open_pack_client(
 
     fetch_map = session.operator.map
     cluster_map = await fetch_map()
-    async with BackupNodeClient(cluster_map, session.connection.credentials, fetch_map) as nodes:
+    async with BackupNodeClient(cluster_map, session.node_credentials, fetch_map) as nodes:
         yield PackClient(nodes), cluster_map

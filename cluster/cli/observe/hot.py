@@ -41,7 +41,7 @@ async def hot(
     Example: mailraft hot -n 5
     """
     cluster_map = await session.operator.map()
-    async with NodePool(cluster_map, session.connection.credentials) as nodes:
+    async with NodePool(cluster_map, session.node_credentials) as nodes:
 
         async def query_node(node: int) -> inspect_service_pb2.Hottest:
             stub = inspect_service_pb2_grpc.InspectServiceStub(nodes.channel(node))

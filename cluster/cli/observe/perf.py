@@ -63,7 +63,7 @@ async def check_perf(
         findings = perf.check_directory(folder)
     else:
         cluster_map = await session.client.cluster_map()
-        findings = await perf.check_nodes(cluster_map, session.connection.credentials)
+        findings = await perf.check_nodes(cluster_map, session.node_credentials)
         findings += await perf.check_deliveries(session.client, seconds)
     slow = [each for each in findings if not each.good]
     verdict = "SLOW" if slow else "OK"

@@ -9,6 +9,7 @@ import typer
 
 from mailraft.cluster.cli.backup import packs
 from mailraft.cluster.cli.observe import perf, status
+from mailraft.cluster.cli.operate.safe_to_stop import check_safe_to_stop
 from mailraft.cluster.cli.session import CommandSession, admin_command
 from mailraft.cluster.errors import ExitCode
 
@@ -16,11 +17,12 @@ if TYPE_CHECKING:
     from mailraft.cluster.ops.checks import IntegrityChecker, NodeScrubResult
 
 app = typer.Typer(
-    help="Check the cluster: health, perf, hash, blobs, packs, repair.",
+    help="Check the cluster: health, safe-to-stop, perf, hash, blobs, packs, repair.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 app.command("health")(status.check_health)
+app.command("safe-to-stop")(check_safe_to_stop)
 app.command("perf")(perf.check_perf)
 
 
@@ -105,7 +107,7 @@ async def check_repair(
 async def _create_checks(session: CommandSession) -> IntegrityChecker:
     from mailraft.cluster.ops.checks import IntegrityChecker
 
-    return IntegrityChecker(await session.client.cluster_map(), session.connection.credentials)
+    return IntegrityChecker(await session.client.cluster_map(), session.node_credentials)
 
 
 def _format_scrub_result(node: NodeScrubResult) -> str:

@@ -247,7 +247,7 @@ async def status(session: CommandSession) -> None:
 
 
 async def _create_admin(session: CommandSession) -> ColdStorageAdmin:
-    return ColdStorageAdmin(await session.operator.map(), session.connection.credentials)
+    return ColdStorageAdmin(await session.operator.map(), session.node_credentials)
 
 
 async def _require_claims(session: CommandSession) -> None:

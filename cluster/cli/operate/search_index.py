@@ -122,7 +122,7 @@ async def rebuild(
 
 
 async def _create_admin(session: CommandSession) -> SearchIndexAdmin:
-    return SearchIndexAdmin(await session.client.cluster_map(), session.connection.credentials)
+    return SearchIndexAdmin(await session.client.cluster_map(), session.node_credentials)
 
 
 def _summarize(indexes: Sequence[ReplicaIndex]) -> tuple[str, ExitCode]:

@@ -79,9 +79,7 @@ async def recover(
 
     Example: mailraft unsafe recover --dry-run
     """
-    async with recovery.open_recovery(
-        session.operator, session.connection.credentials
-    ) as recoverer:
+    async with recovery.open_recovery(session.operator, session.node_credentials) as recoverer:
         plan = _apply_copy_options(await recoverer.make_plan(), copy or [])
         plan = plan.ignore_witnesses([parse_shard_number(e) for e in discard_witness_log or ()])
         document = _plan_to_json(plan)
@@ -131,9 +129,7 @@ async def drop_copies(session: CommandSession, dry_run: DryRunOption = False) ->
 
     Example: mailraft unsafe drop-copies --dry-run
     """
-    async with recovery.open_recovery(
-        session.operator, session.connection.credentials
-    ) as recoverer:
+    async with recovery.open_recovery(session.operator, session.node_credentials) as recoverer:
         plan = await recoverer.make_plan()
         kept = [plan.format_location(node, name) for node, name in plan.kept]
         document: dict[str, object] = {"kept": kept}

@@ -205,8 +205,8 @@ class ServicePlan:
                 obstacle = "this host is too slow to act within its time slot"
         raise QuorumError(
             f"{service.unit} was not restarted: {obstacle}",
-            "run this command again when `mailraft cluster status` reports OK, or accept an "
-            "outage with --skip-quorum-check",
+            f"run this command again when `mailraft check safe-to-stop {service.node}` reports OK, "
+            "or accept an outage with --skip-quorum-check",
         )
 
     def _wait(self, service: Service, condition: Callable[[dict[str, str]], bool]) -> None:

@@ -8,16 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.cluster.control import safe_to_stop
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.local import ports
 from mailraft.cluster.ops.nodes import NodePool
 from mailraft.cluster.setup import quorum
-from mailraft.internal.v1.peer_service_pb2 import GetPositionResponse as Position
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import Insecure
 from three_nodes import run_three_nodes
-
-CURRENT = Position(applied_index=10)
 
 
 def _make_map(*hosts: int) -> cluster_pb2.ClusterMap:
@@ -26,41 +24,6 @@ def _make_map(*hosts: int) -> cluster_pb2.ClusterMap:
         for n, host in enumerate(hosts, 1)
     ]
     return mapfile.make(nodes, 2)
-
-
-def _judge(
-    hosts: int, positions: dict[int, Position], leaderless: range = range(0)
-) -> quorum.QuorumVerdict:
-    sample = {(shard, node): each for shard in range(3) for node, each in positions.items()}
-    return quorum.judge(_make_map(*range(1, hosts + 1)), 1, sample, sample, leaderless)
-
-
-@pytest.mark.parametrize(
-    ("positions", "reason"),
-    [
-        ({2: CURRENT, 3: CURRENT}, ""),
-        ({2: CURRENT}, "n3 does not respond"),
-        ({2: CURRENT, 3: Position(applied_index=9)}, "n3 is catching up"),
-        ({2: CURRENT, 3: Position(applied_index=10, amnesic=True)}, "n3 is rejoining"),
-        ({}, "n2 does not respond, n3 does not respond"),
-    ],
-)
-def test_both_other_voters_must_be_up_to_date(positions: dict[int, Position], reason: str) -> None:
-    """A node may stop only if the other voters can form a majority without it."""
-    assert _judge(3, positions).obstacle.partition("because ")[2] == reason
-
-
-def test_a_node_without_a_majority_may_restart() -> None:
-    """If no other voter responds and the node knows no leader, a restart loses nothing."""
-    assert not _judge(3, {}, leaderless=range(3)).obstacle
-    assert _judge(3, {2: CURRENT}, leaderless=range(3)).obstacle
-
-
-@pytest.mark.parametrize("hosts", [1, 2])
-def test_a_small_cluster_restarts_with_a_warning(hosts: int) -> None:
-    """With one or two replicas, waiting cannot prevent the outage."""
-    verdict = _judge(hosts, {2: CURRENT})
-    assert (verdict.obstacle, "unavailable" in verdict.warning) == ("", True)
 
 
 def test_the_slots_of_different_hosts_are_apart() -> None:
@@ -100,7 +63,7 @@ def test_the_verdict_is_printed_for_the_installer(
         "data_dir = 'data'\nmap_file = 'map.json'\ninsecure = true\n"
     )
     monkeypatch.setattr(quorum, "SLOT_S", 0.01)
-    monkeypatch.setattr(quorum, "CATCH_UP_S", 0)
+    monkeypatch.setattr(safe_to_stop, "CATCH_UP_S", 0)
     quorum.main(str(config), "0")
     verdict = json.loads(capsys.readouterr().out)
     assert (verdict["obstacle"], "n1" in verdict["warning"]) == ("", True)
@@ -110,7 +73,7 @@ def test_the_verdict_is_printed_for_the_installer(
 @pytest.mark.slow
 async def test_the_check_asks_real_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check names a node that has stopped, and passes with a full majority or with none."""
-    monkeypatch.setattr(quorum, "CALL_TIMEOUT_S", 20)
+    monkeypatch.setattr(safe_to_stop, "REPORT_TIMEOUT_S", 20)
     async with run_three_nodes(tmp_path) as cluster, NodePool(cluster.map, Insecure()) as pool:
         while (await quorum.check(pool, 1)).obstacle:
             pass  # The replicas of a new shard catch up shortly after the election.

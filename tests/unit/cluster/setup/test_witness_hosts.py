@@ -7,11 +7,7 @@ from pathlib import Path
 import pytest
 
 from mailraft.cluster.control.topology import mapfile
-from mailraft.cluster.setup import quorum
 from mailraft.cluster.setup.installer.archive import Bundle, write_bundle
-from mailraft.internal.v1.peer_service_pb2 import GetPositionResponse as Position
-from mailraft.node.common.interfaces import replica_id
-from meta_driver import make_initial_map
 from setup_runs import Administrator, get_address, name_hosts
 from simulated_host import SimulatedHost, install
 
@@ -86,18 +82,3 @@ def test_a_contradictory_description_is_rejected(
     """The description alone neither promotes a witness nor makes a full node one."""
     admin.create(*name_hosts(1, 2), WITNESS)
     assert reason in admin.read_error(option)
-
-
-@pytest.mark.parametrize(
-    ("applied", "stored", "reason"),
-    [(10, 10, ""), (9, 10, "n2 is catching up"), (10, 9, "n3 is catching up")],
-)
-def test_a_restart_waits_for_the_log_of_the_witness(applied: int, stored: int, reason: str) -> None:
-    """A witness applies nothing, so the end of its log is compared with the other replica."""
-    positions = {
-        2: Position(applied_index=applied),
-        3: Position(replica=replica_id(3, 1, witness=True), last_index=stored),
-    }
-    sample = {(shard, node): each for shard in range(2) for node, each in positions.items()}
-    verdict = quorum.judge(make_initial_map(3, 1), 1, sample, sample, ())
-    assert verdict.obstacle.partition("because ")[2] == reason
