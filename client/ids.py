@@ -20,12 +20,12 @@ _HEADER_BYTES = 64 * 1024
 _AGE_MAX_S = limits.REQUEST_ID_WINDOW_MS / 1000 - 3_600
 _FUTURE_MAX_S = limits.REQUEST_ID_FUTURE_MS / 1000 - 60
 _STEP_BYTES = 4  # Within a millisecond, the counter grows by a random step of this size.
+# After a larger step back of the clock, ids follow it, because the store rejects future ids.
+_AHEAD_MAX_MS = 60_000
 
 
 class RequestIdGenerator:
-    """A thread-safe generator of strictly increasing request ids, even if the clock goes
-    backwards.
-    """
+    """A thread-safe generator of request ids, which increase unless the clock is set far back."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -33,10 +33,10 @@ class RequestIdGenerator:
         self._counter = 0
 
     def next(self) -> bytes:
-        """Return a 16-byte request id that is greater than all previous ids of this generator."""
+        """Return a 16-byte request id that differs from all previous ones."""
         now_ms = time.time_ns() // 1_000_000
         with self._lock:
-            if now_ms > self._time_ms:
+            if not 0 <= self._time_ms - now_ms <= _AHEAD_MAX_MS:
                 self._time_ms = now_ms
                 self._counter = int.from_bytes(os.urandom(_RANDOM_BYTES)) >> 6
             else:  # See RFC 9562, section 6.2, method 2.

@@ -52,6 +52,7 @@ COMMANDS = {
     "doctor": ("mailraft.cluster.cli.operate.doctor", "doctor", OPERATE),
     "check": ("mailraft.cluster.cli.operate.check", "app", OPERATE),
     "index": ("mailraft.cluster.cli.operate.search_index", "app", OPERATE),
+    "clock": ("mailraft.cluster.cli.operate.clock", "app", OPERATE),
     "cold": ("mailraft.cluster.cli.operate.cold_storage", "app", OPERATE),
     "backup": ("mailraft.cluster.cli.backup.backup", "app", OPERATE),
     "restore": ("mailraft.cluster.cli.backup.restore", "app", OPERATE),

@@ -24,6 +24,7 @@ from mailraft.internal.v1 import cold_pb2, split_pb2
 from mailraft.node.cold import fence, inherited, objects
 from mailraft.node.cold.session import LeaderSession
 from mailraft.node.cold.settings import ColdSettings
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.cold import names, rows
 from mailraft.node.mailstore.splits import ownership
 from mailraft.objects.encryption import DecryptionError, NewerEncryptionError, read_key_id
@@ -125,9 +126,10 @@ class PackCollector:
 
     async def _delete_dead(self, session: LeaderSession, page: _Page, now_ms: int) -> None:
         """Delete the dead packs whose grace period has ended, and then remove their records."""
-        grace_ms = session.settings.grace_ms
+        jumps = ClockJumps.read(session.view, now_ms)
+        cutoff_ms = jumps.compute_cutoff_ms(session.settings.grace_ms)
         dead = [(pack_id, pack) for pack_id, pack in page if pack.state == cold_pb2.PACK_STATE_DEAD]
-        expired = [(pack_id, pack) for pack_id, pack in dead if pack.dead_ms + grace_ms <= now_ms]
+        expired = [(pack_id, pack) for pack_id, pack in dead if pack.dead_ms <= cutoff_ms]
         if not expired:
             return
         object_names = [pack.name for _, pack in expired if not pack.keep_object]

@@ -39,7 +39,10 @@ class PackReader:
         self._failures: dict[bytes, tuple[int, str]] = {}  # The time of the retry, and the cause.
 
     def is_postponed(self, pack_id: bytes, now_ms: int) -> bool:
-        return pack_id in self._failures and now_ms < self._failures[pack_id][0]
+        if pack_id not in self._failures:
+            return False
+        # A clock that was set back must not postpone the retry.
+        return 0 < self._failures[pack_id][0] - now_ms <= RETRY_AFTER_MS
 
     def list_failed_packs(self) -> list[bytes]:
         return list(self._failures)

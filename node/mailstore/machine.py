@@ -18,6 +18,7 @@ from mailraft.node.mailstore.accounts import (
     mailbox_change,
     name_pointers,
 )
+from mailraft.node.mailstore.clock import adjust
 from mailraft.node.mailstore.cold import commands as cold
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
@@ -167,6 +168,7 @@ def _handle(context: CommandContext, command: command_pb2.Command) -> command_pb
     ):
         ownership.check_owned(context.txn, name)
     shard_clock.check_request_id(command.request_id, context.now_ms)
+    shard_clock.check_request_floor(context.txn, command.request_id)
     if command.HasField("incarnation") and not incarnations.is_repeated_deletion(
         context.txn, command
     ):
@@ -263,6 +265,7 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "record_login": logins.record_login,
     "split": splits.apply,
     "cold": cold.apply,
+    "adjust_clock": adjust.apply,
     "reset_request_count": shard_clock.reset_request_count,
     "update_name_pointers": name_pointers.update,
 }

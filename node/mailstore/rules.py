@@ -51,6 +51,13 @@ REQUEST_ID_FUTURE_MS = 10 * 60 * 1000
 REQUEST_BUCKET_MS = 3600 * 1000
 REQUESTS_PER_SHARD_MAX = 50_000_000
 
+# A longer gap between two commands is a jump of the clock. Such a command enters a new request
+# bucket, so the native core leaves it to Python.
+CLOCK_JUMP_MS = REQUEST_BUCKET_MS
+CLOCK_JUMPS_MAX = 64
+CLOCK_SKEW_MS = 10 * 60 * 1000  # The clocks of two leaders can differ by this much.
+DOCUMENT_HOLD_MS = 24 * 3600 * 1000  # Documents that expire in a jump are purged this much later.
+
 BODY_MAX_BYTES = 1 << 40  # Far larger than any message, yet small enough that sums fit in 64 bits.
 
 # How long an expunged message can be undeleted if neither its mailbox nor its account sets a

@@ -1,16 +1,17 @@
 """The shard's logical clock, and the stored replies that make retried requests idempotent.
 
-The clock is the highest time of any applied command. It never goes back, and it is the only time
-that the state machine uses. A request_id contains its creation time (UUIDv7, RFC 9562 section 5.7),
-so the id itself shows whether its reply can still be stored.
+The clock is the highest time of any applied command. It is the only time that the state machine
+uses, and only a rewind sets it back (clock/adjust.py). A request_id contains its creation time
+(UUIDv7, RFC 9562 section 5.7), so the id itself shows whether its reply can still be stored.
 """
 
 from __future__ import annotations
 
-from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.internal.v1 import clock_pb2, command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import error_pb2
@@ -27,11 +28,59 @@ def advance(txn: Transaction, time_ms: int) -> int:
     if clock is not None and time_ms <= clock.clock_ms:
         return clock.clock_ms
     clock = txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord)
+    previous_ms = clock.clock_ms
     clock.clock_ms = max(time_ms, 0)
-    oldest = max(0, clock.clock_ms - rules.REQUEST_ID_WINDOW_MS) // rules.REQUEST_BUCKET_MS
+    oldest = _compute_oldest_bucket(clock.clock_ms)
     if oldest > clock.oldest_bucket:
-        _expire_requests(txn, clock, oldest)
+        history = txn.edit(keys.CLOCK_HISTORY, clock_pb2.ClockHistoryRecord)
+        if history is not None:
+            jumps.record_gap(history, previous_ms, clock.clock_ms)
+        _expire_requests(txn, clock, history, oldest)
     return clock.clock_ms
+
+
+def is_rewind(action: clock_pb2.AdjustClock, clock_ms: int, time_ms: int) -> bool:
+    """Return whether a command at `time_ms` sets back a clock that shows `clock_ms`."""
+    return 0 < time_ms < clock_ms == action.rewind_from_ms
+
+
+def compute_next_ms(clock_ms: int, command: command_pb2.Command) -> int:
+    """Return the value that a shard's clock has after a command."""
+    if is_rewind(command.adjust_clock, clock_ms, command.time_ms):
+        return command.time_ms
+    return max(clock_ms, min(command.time_ms, rules.TIME_MAX_MS))
+
+
+def rewind(
+    txn: Transaction,
+    clock: record_pb2.ClockRecord,
+    history: clock_pb2.ClockHistoryRecord,
+    time_ms: int,
+) -> None:
+    """Set the clock back, and keep rejecting the request ids whose replies have been removed."""
+    _reset_count(txn, clock)
+    oldest = _compute_oldest_bucket(time_ms)
+    floor_ms = clock.request_floor_ms
+    if history.retained_bucket > oldest:
+        floor_ms = max(floor_ms, history.retained_bucket * rules.REQUEST_BUCKET_MS)
+        history.retained_bucket = oldest
+    clock.request_floor_ms = min(floor_ms, time_ms)
+    clock.oldest_bucket = oldest
+    clock.clock_ms = time_ms
+    jumps.truncate(history, time_ms)
+    history.rewinds += 1
+    history.rewound_to_ms = time_ms
+
+
+def check_request_floor(txn: Transaction, request_id: bytes) -> None:
+    """Reject a request id that may have been executed and forgotten before a rewind."""
+    clock = txn.read(keys.SHARD_CLOCK, record_pb2.ClockRecord) if request_id else None
+    if clock is not None and int.from_bytes(request_id[:6]) < clock.request_floor_ms:
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_REQUEST_ID_TOO_OLD,
+            "request_id predates a rewind of the shard's clock; this attempt was not executed",
+            {"window_ms": rules.REQUEST_ID_WINDOW_MS, "floor_ms": clock.request_floor_ms},
+        )
 
 
 def check_request_id(request_id: bytes, now_ms: int) -> None:
@@ -111,12 +160,15 @@ def reset_request_count(
     only on their time.
     """
     txn = context.txn
-    clock = txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord)
+    _reset_count(txn, txn.edit_or_create(keys.SHARD_CLOCK, record_pb2.ClockRecord))
+    return command_pb2.Reply(format=rules.FORMAT, barrier=command_pb2.BarrierReply())
+
+
+def _reset_count(txn: Transaction, clock: record_pb2.ClockRecord) -> None:
     end = (clock.clock_ms + rules.REQUEST_ID_FUTURE_MS) // rules.REQUEST_BUCKET_MS + 1
     for key, _ in txn.scan(keys.request_count(clock.oldest_bucket), keys.request_count(end)):
         txn.delete(key)
     clock.request_count = 0
-    return command_pb2.Reply(format=rules.FORMAT, barrier=command_pb2.BarrierReply())
 
 
 def find_request_result(
@@ -129,6 +181,7 @@ def find_request_result(
     stored = view.get(keys.SHARD_CLOCK)
     clock = record_pb2.ClockRecord.FromString(stored or b"")
     check_request_id(request_id, clock.clock_ms)
+    check_request_floor(Transaction(view), request_id)
     return lookup(view, request_id, account)
 
 
@@ -153,14 +206,35 @@ def request_id_reused_error() -> MailstoreError:
     )
 
 
-def _expire_requests(txn: Transaction, clock: record_pb2.ClockRecord, oldest: int) -> None:
+def _expire_requests(
+    txn: Transaction,
+    clock: record_pb2.ClockRecord,
+    history: clock_pb2.ClockHistoryRecord | None,
+    oldest: int,
+) -> None:
     first = clock.oldest_bucket
     # This scans at most one row per bucket of the window, however far the clock jumps.
     for key, value in txn.scan(keys.request_count(first), keys.request_count(oldest)):
         clock.request_count -= record_pb2.RequestBucketRecord.FromString(value).request_count
         txn.delete(key)
-    txn.delete_range(keys.request_bucket(first), keys.request_bucket(oldest))
     clock.oldest_bucket = oldest
+    end = oldest
+    if history is not None:
+        # A jump removes no replies, because retries need them again if it is undone.
+        clock_jumps = jumps.ClockJumps(history.jumps, clock.clock_ms)
+        cutoff_ms = clock_jumps.compute_cutoff_ms(rules.REQUEST_ID_WINDOW_MS)
+        first = history.retained_bucket
+        end = max(first, cutoff_ms // rules.REQUEST_BUCKET_MS)
+        history.retained_bucket = end
+    if first < end:
+        txn.delete_range(keys.request_bucket(first), keys.request_bucket(end))
+    # The native core leaves all commands to Python while a floor is set.
+    if clock.request_floor_ms <= end * rules.REQUEST_BUCKET_MS:
+        clock.request_floor_ms = 0
+
+
+def _compute_oldest_bucket(clock_ms: int) -> int:
+    return max(0, clock_ms - rules.REQUEST_ID_WINDOW_MS) // rules.REQUEST_BUCKET_MS
 
 
 def _compute_bucket(request_id: bytes) -> int:

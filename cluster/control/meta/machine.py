@@ -18,6 +18,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import shard_clock
+from mailraft.node.mailstore.clock import adjust
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError, bad_field_error
 from mailraft.node.mailstore.transaction import Transaction
 from mailraft.v1 import cluster_pb2, error_pb2
@@ -72,6 +73,7 @@ def run(transaction: Transaction, command: meta_pb2.MetaCommand) -> meta_pb2.Met
     now_ms = shard_clock.advance(transaction, command.time_ms)
     try:
         shard_clock.check_request_id(command.request_id, now_ms)
+        shard_clock.check_request_floor(transaction, command.request_id)
         stored = shard_clock.find_duplicate_request(
             transaction, command.request_id, _CALLER, command.fingerprint
         )
@@ -207,6 +209,13 @@ def _put_shard(transaction: Transaction, shard: cluster_pb2.Shard) -> None:
     record.shard.ClearField("leader")
 
 
+def _adjust_clock(
+    transaction: Transaction, command: meta_pb2.MetaCommand, _: int
+) -> meta_pb2.MetaReply:
+    adjust.adjust(transaction, command.adjust_clock, command.time_ms)
+    return meta_pb2.MetaReply(done=meta_pb2.MetaDone())
+
+
 _ACTIONS: dict[str, CommandHandler] = {
     "bootstrap": _bootstrap,
     "admit_node": nodes.admit,
@@ -219,5 +228,6 @@ _ACTIONS: dict[str, CommandHandler] = {
     "begin_job": jobs.begin,
     "advance_job": jobs.advance,
     "change_settings": settings.change,
+    "adjust_clock": _adjust_clock,
     "enable_level": levels.enable,
 }

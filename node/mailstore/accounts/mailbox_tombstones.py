@@ -13,6 +13,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import expunge
 
@@ -40,10 +41,23 @@ def purge(account: AccountChange, task: command_pb2.DoChore) -> bool:
     """Remove an expired tombstone. Returns False, because the task needs no further step."""
     key = keys.mailbox_tombstone(account.prefix, task.number)
     tombstone = account.txn.read(key, record_pb2.MailboxTombstone)
-    # The task may be left over from an earlier account of the same name.
-    if tombstone is not None and tombstone.expires_ms == task.due_ms:
+    if tombstone is None:
+        return False
+    jumps = ClockJumps.read(account.txn, account.context.now_ms)
+    # Unless a jump has postponed it, such a task is from an earlier account of the same name.
+    if tombstone.expires_ms != task.due_ms and not jumps.intervals:
+        return False
+    end_ms = compute_end_ms(tombstone, jumps)
+    if end_ms <= jumps.now_ms:
         account.txn.delete(key)
+    else:
+        task_queue.enqueue(account.txn, end_ms, task.kind, account.prefix, task.number)
     return False
+
+
+def compute_end_ms(tombstone: record_pb2.MailboxTombstone, jumps: ClockJumps) -> int:
+    """Return the time at which the undelete window of a deleted mailbox ends."""
+    return jumps.compute_end_ms(tombstone.deleted_ms, tombstone.expires_ms - tombstone.deleted_ms)
 
 
 def scan(view: View, prefix: bytes, after: int) -> Iterator[record_pb2.MailboxTombstone]:

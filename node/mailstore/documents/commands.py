@@ -8,6 +8,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.documents import validation
 from mailraft.node.mailstore.documents.rows import DocumentRows, is_expired
 from mailraft.node.mailstore.errors import MailstoreError
@@ -64,11 +65,13 @@ def purge_expired(account: AccountChange, due_ms: int) -> bool:
     if rows.purge_due_ms != due_ms:  # The task belongs to a deleted account with the same id.
         return False
     next_ms = 0
+    jumps = ClockJumps.read(account.txn, context.now_ms)
     start, end = keys.document_expiries(account.prefix)
     for count, (key, _) in enumerate(account.txn.scan(start, end)):
         expire_ms, name = keys.parse_document_expiry(key)
-        if expire_ms > context.now_ms or count >= context.step_messages:
-            next_ms = expire_ms
+        purge_ms = _compute_purge_ms(expire_ms, jumps)
+        if purge_ms > context.now_ms or count >= context.step_messages:
+            next_ms = purge_ms
             break
         record = rows.read(name)
         assert record is not None
@@ -78,6 +81,13 @@ def purge_expired(account: AccountChange, due_ms: int) -> bool:
         rows.schedule_purge(next_ms)
     rows.close()
     return has_more
+
+
+def _compute_purge_ms(expire_ms: int, jumps: ClockJumps) -> int:
+    """Return when an expired document is removed. Until then, a rewind can bring it back."""
+    if any(each.from_ms < expire_ms <= each.to_ms for each in jumps.intervals):
+        return jumps.compute_end_ms(expire_ms, rules.DOCUMENT_HOLD_MS)
+    return expire_ms
 
 
 def _update_times(

@@ -137,6 +137,27 @@ def clear(txn: Transaction, prefix: bytes, budget: int) -> int:
     return budget
 
 
+def reschedule(
+    txn: Transaction,
+    prefix: bytes,
+    name: str,
+    old: record_pb2.DocumentRecord,
+    new: record_pb2.DocumentRecord,
+) -> None:
+    """Update the indexes and the purge task for a document's times after a rewind of the clock."""
+    if new != old:
+        _delete_index_entries(txn, prefix, name, old)
+        for key in _list_index_keys(prefix, name, new):
+            txn.put(key, b"")
+    due_ms = _round_up_to_purge(new.expire_ms)
+    summary = txn.read(keys.document_summary(prefix), record_pb2.DocumentSummaryRecord)
+    if summary is not None and 0 < due_ms < summary.purge_due_ms:
+        task_queue.remove(txn, summary.purge_due_ms, task_queue.PURGE_DOCUMENTS, prefix)
+        task_queue.enqueue(txn, due_ms, task_queue.PURGE_DOCUMENTS, prefix)
+        edited = txn.edit_or_create(keys.document_summary(prefix), record_pb2.DocumentSummaryRecord)
+        edited.purge_due_ms = due_ms
+
+
 def _list_index_keys(prefix: bytes, name: str, record: record_pb2.DocumentRecord) -> list[bytes]:
     index_keys = []
     if record.expire_ms:

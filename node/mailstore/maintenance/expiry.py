@@ -13,6 +13,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange, account_key_prefix
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.messages import expunge, memberships, selection
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.transaction import CommandContext
@@ -22,7 +23,7 @@ def scan_expired(
     view: View, action: command_pb2.ExpireMessages, now_ms: int
 ) -> Iterator[tuple[int, record_pb2.MembershipRecord]]:
     """Yield the number and the membership of each message that has expired, oldest first."""
-    prefix, cutoff_ms = account_key_prefix(action.account_id), now_ms - action.after_ms
+    prefix = account_key_prefix(action.account_id)
     # Unlike get(), this does not evict the rows that deliveries need from the view's cache.
     account, number = view.get_many(
         [keys.account_record(prefix), keys.mailbox_role(prefix, action.role)]
@@ -31,10 +32,11 @@ def scan_expired(
         return
     [stored] = view.get_many([keys.mailbox_record(prefix, int.from_bytes(number))])
     mailbox = record_pb2.MailboxRecord.FromString(stored or b"")
+    cutoff_ms = ClockJumps.read(view, now_ms).compute_cutoff_ms(action.after_ms)
     has_own_rule = mailbox.retention.expunge_after_ms or mailbox.retention.ignore_default
     if has_own_rule or not mailbox.total_messages or mailbox.role_changed_ms > cutoff_ms:
         return
-    # UIDs ascend with the time of arrival, because the shard's clock never goes back.
+    # UIDs ascend with the time of arrival.
     for _, value in queries.scan_uids(view, prefix, mailbox.mailbox, 1, rules.UINT32_MAX):
         stored = view.get(keys.message_record(prefix, int.from_bytes(value)))
         message = record_pb2.MessageRecord.FromString(stored or b"")

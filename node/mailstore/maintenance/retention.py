@@ -5,6 +5,7 @@ from __future__ import annotations
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.maintenance import expiry, task_queue
 from mailraft.node.mailstore.messages import expunge, memberships, selection
 from mailraft.node.mailstore.messages.selection import SelectedMessage
@@ -54,6 +55,7 @@ def apply(
     if mailbox is None or mailbox.retention_due_ms != due_ms:
         return False  # The mailbox was deleted, or its rule was replaced.
     rule, now_ms = mailbox.retention, account.context.now_ms
+    cutoff_ms = ClockJumps.read(account.txn, now_ms).compute_cutoff_ms(rule.expunge_after_ms)
     surplus = mailbox.total_messages - rule.messages_max if rule.messages_max else 0
     rows = queries.scan_uids(account.txn, account.prefix, number, 1, rules.UINT32_MAX)
     for count, (uid, stored) in enumerate(rows):
@@ -61,7 +63,7 @@ def apply(
         assert message is not None
         membership = memberships.find(message, number)
         assert membership is not None
-        too_old = rule.expunge_after_ms and membership.saved_ms + rule.expunge_after_ms <= now_ms
+        too_old = rule.expunge_after_ms and membership.saved_ms <= cutoff_ms
         if not (too_old or count < surplus):
             break
         if keep_recoverable and count >= surplus and expiry.must_wait(account, message):

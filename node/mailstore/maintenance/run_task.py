@@ -14,6 +14,7 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts import account_delete, mailbox_change, mailbox_tombstones
 from mailraft.node.mailstore.accounts.account_change import AccountChange, account_key_prefix
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import bad_field_error
 from mailraft.node.mailstore.maintenance import retention, task_queue
@@ -72,7 +73,8 @@ def _trim_changes(account: AccountChange, task: command_pb2.DoChore) -> bool:
     record, txn, prefix = account.record, account.txn, account.prefix
     if record.trim_due_ms != task.due_ms:
         return False
-    oldest_ms = account.context.now_ms - rules.CHANGES_KEPT_MS
+    jumps = ClockJumps.read(txn, account.context.now_ms)
+    oldest_ms = jumps.compute_cutoff_ms(rules.CHANGES_KEPT_MS)
     mailboxes: set[int] = set()
     last = next_ms = 0
     start = keys.change(prefix)
@@ -92,7 +94,8 @@ def _trim_changes(account: AccountChange, task: command_pb2.DoChore) -> bool:
         return True
     record.trim_due_ms = 0
     if next_ms:
-        record.trim_due_ms = next_ms + rules.CHANGES_KEPT_MS + rules.TRIM_INTERVAL_MS
+        end_ms = jumps.compute_end_ms(next_ms, rules.CHANGES_KEPT_MS)
+        record.trim_due_ms = end_ms + rules.TRIM_INTERVAL_MS
         task_queue.enqueue(txn, record.trim_due_ms, task_queue.TRIM_CHANGES, prefix)
     return False
 

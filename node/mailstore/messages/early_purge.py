@@ -10,6 +10,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import AccountChange, account_key_prefix
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.messages import expunge
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 
@@ -40,17 +41,17 @@ def has_window_ended(
 
     `default_ms` is the window of the account.
     """
-    elapsed_ms = now_ms - row.expunged_ms
+    jumps = ClockJumps.read(txn, now_ms)
     for membership in row.message.memberships:
         mailbox = _find_mailbox(txn, prefix, membership.mailbox)
         if mailbox is None:
             # The mailbox may have had a window of its own, so the original one stays in force.
-            window_ms = row.expires_ms - row.expunged_ms
+            window_ms = expunge.get_window_ms(row)
         elif mailbox.retention.HasField("undelete_window_ms"):
             window_ms = mailbox.retention.undelete_window_ms
         else:
             window_ms = default_ms
-        if elapsed_ms < window_ms:
+        if not jumps.has_elapsed(row.expunged_ms, window_ms):
             return False
     return True
 

@@ -15,6 +15,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules, uid_sets
 from mailraft.node.mailstore.accounts.account_change import AccountChange, open_account
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.errors import bad_field_error, check_reply_size
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import blobs, memberships, selection, threads
@@ -120,12 +121,44 @@ def _store_expunged(
     txn.put(keys.expunged_record(prefix, snapshot.message), row)
     for key in _build_index_keys(prefix, row):
         txn.put(key, b"")
+    _schedule_purge(txn, prefix, row)
+    account.record.kept_bytes += snapshot.size_bytes
+    account.record.kept_messages += 1
+
+
+def _schedule_purge(txn: Transaction, prefix: bytes, row: record_pb2.ExpungedRecord) -> None:
     # One task covers all messages that expire in the same interval, because a task per message
     # would double the work.
     step = -(-row.expires_ms // rules.PURGE_INTERVAL_MS)
     task_queue.enqueue(txn, step * rules.PURGE_INTERVAL_MS, task_queue.FORGET_EXPUNGED, prefix)
-    account.record.kept_bytes += snapshot.size_bytes
-    account.record.kept_messages += 1
+
+
+def get_window_ms(row: record_pb2.ExpungedRecord) -> int:
+    """Return the undelete window that applied when a message was expunged."""
+    return row.expires_ms - row.postponed_ms - row.expunged_ms
+
+
+def is_recoverable(row: record_pb2.ExpungedRecord, jumps: ClockJumps) -> bool:
+    """Return whether the undelete window of an expunged message is still open."""
+    return not jumps.has_elapsed(row.expunged_ms, get_window_ms(row))
+
+
+def reschedule(
+    txn: Transaction, prefix: bytes, row: record_pb2.ExpungedRecord, expires_ms: int
+) -> None:
+    """Move the purge of an expunged message to another time. The caller stores the row."""
+    txn.delete(keys.expiry_index(prefix, row.expires_ms, row.message.message))
+    row.expires_ms = expires_ms
+    txn.put(keys.expiry_index(prefix, expires_ms, row.message.message), b"")
+    _schedule_purge(txn, prefix, row)
+
+
+def _postpone(account: AccountChange, number: int, jumps: ClockJumps) -> None:
+    row = account.txn.edit(keys.expunged_record(account.prefix, number), record_pb2.ExpungedRecord)
+    assert row is not None
+    end_ms = jumps.compute_end_ms(row.expunged_ms, get_window_ms(row))
+    row.postponed_ms += end_ms - row.expires_ms
+    reschedule(account.txn, account.prefix, row, end_ms)
 
 
 def delete_expunged_rows(account: AccountChange, row: record_pb2.ExpungedRecord) -> None:
@@ -166,6 +199,7 @@ def purge_expired(account: AccountChange, due_ms: int) -> bool:
 
     Returns whether more remain. Readers see no change, so no MODSEQ is consumed.
     """
+    jumps = ClockJumps.read(account.txn, account.context.now_ms)
     last_ms = min(due_ms, account.context.now_ms)
     start, end = keys.expiry_index(account.prefix), keys.expiry_index(account.prefix, last_ms + 1)
     for count, (key, _) in enumerate(account.txn.scan(start, end)):
@@ -173,7 +207,10 @@ def purge_expired(account: AccountChange, due_ms: int) -> bool:
             return True
         row = read_expunged_row(account.txn, account.prefix, keys.parse_message_number(key))
         assert row is not None, "an expiry row refers to a missing expunged message"
-        purge(account, row)
+        if is_recoverable(row, jumps):
+            _postpone(account, row.message.message, jumps)
+        else:
+            purge(account, row)
     return False
 
 

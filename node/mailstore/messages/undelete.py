@@ -14,6 +14,7 @@ from mailraft.node.mailstore.accounts.account_change import (
     account_not_found_error,
     open_account,
 )
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.errors import bad_field_error, check_reply_size, limit_reached_error
 from mailraft.node.mailstore.messages import expunge, messages
 from mailraft.node.mailstore.rights.commands import has_grants
@@ -119,9 +120,10 @@ def find(
         return recoverable, outcome
     if len(command.messages) > rules.MESSAGES_PER_COMMAND_MAX:
         raise limit_reached_error("messages", rules.MESSAGES_PER_COMMAND_MAX)
+    jumps = ClockJumps.read(txn, now_ms)
     for number in dict.fromkeys(command.messages):
         row = expunge.read_expunged_row(txn, prefix, number)
-        if row is None or row.expires_ms <= now_ms:
+        if row is None or not expunge.is_recoverable(row, jumps):
             outcome.not_found.append(number)
         else:
             recoverable.append(row)
@@ -151,6 +153,7 @@ def _scan_expunged_since(
     """
     start = keys.expunged_modseq_index(prefix, selector.mailbox)
     rows = txn.scan(start, end or keys.prefix_end(start[:-16]), reverse=True)
+    jumps = ClockJumps.read(txn, now_ms)
     for scanned, (key, _) in enumerate(rows):
         row = expunge.read_expunged_row(txn, prefix, keys.parse_message_number(key))
         assert row is not None, "an expunged_modseq_index row refers to a missing expunged message"
@@ -158,7 +161,7 @@ def _scan_expunged_since(
             return b""
         if len(rows_out) >= rules.MESSAGES_PER_COMMAND_MAX or scanned >= _SCANNED_ROWS_MAX:
             return key + b"\0"  # The next call must include this row.
-        if row.expires_ms > now_ms:
+        if expunge.is_recoverable(row, jumps):
             rows_out.append(row)
     return b""
 

@@ -1,7 +1,7 @@
 """Lists the changes of a shard since a given time, for external indexers (WatchShard).
 
-Every change record has the value of the shard's clock at its command. That clock never goes back
-and is the same on all replicas, so a time is a cursor that is valid on any replica. The records of
+Every change record has the value of the shard's clock at its command. That clock is the same on all
+replicas, so between two rewinds a time is a cursor that is valid on any replica. The records of
 each account are searched backwards for the first record at or after that time.
 """
 
@@ -16,6 +16,7 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.queries.changes import state_too_old_error
 
 ROWS_MAX = 200  # The maximum number of change records that one call reads from an account.
@@ -29,9 +30,20 @@ class ShardFeedChange:
     state: command_pb2.AccountState
 
 
-def read_clock_ms(view: View) -> int:
-    stored = view.get(keys.SHARD_CLOCK)
-    return 0 if stored is None else record_pb2.ClockRecord.FromString(stored).clock_ms
+def count_rewinds(view: View) -> int:
+    """Return how often the shard's clock has been set back."""
+    history = jumps.read_history(view)
+    return 0 if history is None else history.rewinds
+
+
+def translate_time_ms(view: View, since_ms: int, rewinds: int) -> int:
+    """Return the time from which to continue a cursor that was issued after `rewinds` rewinds."""
+    history = jumps.read_history(view)
+    if history is None or history.rewinds <= rewinds:
+        return since_ms
+    if history.rewinds > rewinds + 1:
+        raise state_too_old_error("the shard's clock was rewound repeatedly; resynchronize in full")
+    return min(since_ms, history.rewound_to_ms)
 
 
 def check_time(view: View, since_ms: int) -> None:
@@ -40,7 +52,8 @@ def check_time(view: View, since_ms: int) -> None:
     Zero is the clock of a shard that has not applied a command yet, so it is always accepted here;
     list_changes_since() checks it per account.
     """
-    if 0 < since_ms < read_clock_ms(view) - rules.CHANGES_KEPT_MS:
+    clock_jumps = jumps.ClockJumps.read(view, jumps.read_clock_ms(view))
+    if 0 < since_ms < clock_jumps.compute_cutoff_ms(rules.CHANGES_KEPT_MS):
         raise state_too_old_error(
             "changes since this time are no longer retained; resynchronize in full"
         )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.documents import validation
-from mailraft.node.mailstore.queries import changes_shard, documents
+from mailraft.node.mailstore.queries import documents
 from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.v1 import account_pb2
@@ -161,7 +162,7 @@ def _get_time_ms(view: View, call: HandlerCall) -> int:
     The shard's clock stands still between writes, so the node's clock is needed. The shard's clock
     is a lower bound, so that a read never returns a document that a write treated as expired.
     """
-    return max(call.node.wall_ms(), changes_shard.read_clock_ms(view))
+    return max(call.node.wall_ms(), jumps.read_clock_ms(view))
 
 
 def _fill_document(

@@ -7,8 +7,9 @@ from itertools import islice
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore.accounts import mailbox_tombstones
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.maintenance import task_queue
-from mailraft.node.mailstore.messages import undelete
+from mailraft.node.mailstore.messages import expunge, undelete
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.accounts import clearing
@@ -33,7 +34,8 @@ async def ListDeletedMailboxes(
     tombstones = mailbox_tombstones.scan(
         snapshot.view, account_key_prefix(request.account_id), after
     )
-    budget, now_ms = ResponseBudget(), call.node.wall_ms()
+    budget = ResponseBudget()
+    jumps = ClockJumps.read(snapshot.view, call.node.wall_ms())
     for count, tombstone in enumerate(islice(tombstones, page_size + 1)):
         deleted = mailbox_pb2.DeletedMailbox(
             mailbox=convert.to_mailbox(tombstone.mailbox, state),
@@ -44,7 +46,7 @@ async def ListDeletedMailboxes(
         if count == page_size or not budget.take(deleted.ByteSize()):
             response.next_page_token = tokens.encode_page_token(token_scope, after.to_bytes(4))
             break
-        if tombstone.expires_ms > now_ms:
+        if mailbox_tombstones.compute_end_ms(tombstone, jumps) > jumps.now_ms:
             response.mailboxes.append(deleted)
         after = tombstone.mailbox.mailbox
     return response
@@ -72,7 +74,8 @@ async def ListExpungedMessages(
     )
     converter = convert.MessageConverter(snapshot.view, account_id, convert.ENVELOPE)
     rows = undelete.scan_expunged(snapshot.view, prefix, mailbox, position)
-    budget, now_ms = ResponseBudget(), call.node.wall_ms()
+    budget = ResponseBudget()
+    jumps = ClockJumps.read(snapshot.view, call.node.wall_ms())
     for count, (row_position, row) in enumerate(islice(rows, page_size + 1)):
         if row.expunged_ms < selector.from_ms:
             break
@@ -80,7 +83,7 @@ async def ListExpungedMessages(
         if count == page_size or not budget.take(expunged.ByteSize()):
             response.next_page_token = tokens.encode_page_token(token_scope, position)
             break
-        if row.expires_ms > now_ms:
+        if expunge.is_recoverable(row, jumps):
             response.messages.append(expunged)
         position = row_position
     return response

@@ -17,9 +17,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from mailraft.internal.v1 import record_pb2
-from mailraft.node.common.interfaces import Delete, Effect, Put
+from mailraft.node.common.interfaces import Delete, Effect, Put, View
 from mailraft.node.consensus import forcing
 from mailraft.node.engine import keys
+from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.queries import changes_shard, queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
@@ -41,6 +42,8 @@ _CURSOR = struct.Struct(">Q")
 _TIME_BITS = 48
 # The end of the covered slots follows only after a split, because older nodes cannot parse it.
 _END_SLOT = struct.Struct(">H")
+# For the same reason, the number of rewinds follows only after a rewind of the shard's clock.
+_REWINDS = struct.Struct(">I")
 
 
 class WatchShardHandler:
@@ -67,12 +70,13 @@ class WatchShardHandler:
         since = _ShardCursor(
             request.shard,
             forcing.history_number(point.index),
-            changes_shard.read_clock_ms(point.view),
+            jumps.read_clock_ms(point.view),
             stale_routes.read_shard_slots(replica, call.node.cluster).stop,
+            changes_shard.count_rewinds(point.view),
         )
         if request.cursor:
             since = _parse_cursor(request, since.history)
-        changes_shard.check_time(point.view, since.time_ms)
+        changes_shard.check_time(point.view, since.translate_time_ms(point.view))
         _check_slots(replica, since, call)
         changed_accounts = _ChangedAccounts(scan_all=bool(request.cursor))
         stop_listening = replica.listen(changed_accounts.on_applied)
@@ -109,13 +113,14 @@ class WatchShardHandler:
                 await changed_accounts.wait(CHECK_INTERVAL_S)
                 continue
             # Later changes belong to the next round, and their times are at least this value.
-            until_ms = changes_shard.read_clock_ms(view)
+            until_ms = jumps.read_clock_ms(view)
+            rewinds = changes_shard.count_rewinds(view)
             async for name in _iterate_accounts(replica, changed_accounts, slots):
                 after = 0
                 while True:
                     _check_slots(replica, since, call)
                     changes, after = changes_shard.list_changes_since(
-                        replica.view, name, since.time_ms, after
+                        replica.view, name, since.translate_time_ms(replica.view), after
                     )
                     if not include_documents:
                         changes = [each for each in changes if not each.change.name]
@@ -125,7 +130,7 @@ class WatchShardHandler:
                     if not after:
                         break
             _check_slots(replica, since, call)  # The scan may have missed pruned accounts.
-            since = since._replace(time_ms=until_ms)
+            since = since._replace(time_ms=until_ms, rewinds=rewinds)
             yield since.make_response()
             last_sent_s = call.node.now_s()
 
@@ -137,11 +142,17 @@ class _ShardCursor(NamedTuple):
     history: int
     time_ms: int
     end_slot: int
+    rewinds: int = 0
+
+    def translate_time_ms(self, view: View) -> int:
+        return changes_shard.translate_time_ms(view, self.time_ms, self.rewinds)
 
     def encode(self) -> str:
         position = _CURSOR.pack(self.history << _TIME_BITS | self.time_ms)
-        if self.end_slot < SLOTS:
+        if self.end_slot < SLOTS or self.rewinds:
             position += _END_SLOT.pack(self.end_slot)
+        if self.rewinds:
+            position += _REWINDS.pack(self.rewinds)
         return tokens.encode_page_token(("WatchShard", self.shard), position)
 
     def make_response(self, changes: Iterable[pb.ShardChange] = ()) -> pb.WatchShardResponse:
@@ -242,13 +253,19 @@ def _parse_cursor(request: pb.WatchShardRequest, history: int) -> _ShardCursor:
     try:
         position = tokens.decode_page_token(request.cursor, ("WatchShard", request.shard))
         (encoded,) = _CURSOR.unpack_from(position)
-        (end_slot,) = _END_SLOT.unpack(position[_CURSOR.size :] or _END_SLOT.pack(SLOTS))
+        suffix = position[_CURSOR.size :]
+        (end_slot,) = _END_SLOT.unpack(suffix[: _END_SLOT.size] or _END_SLOT.pack(SLOTS))
+        (rewinds,) = _REWINDS.unpack(suffix[_END_SLOT.size :] or _REWINDS.pack(0))
     except (errors.BadPageTokenError, struct.error):
         raise validate.bad_field_error(
             "cursor", "must be a cursor from a WatchShard response for this shard"
         ) from None
     cursor = _ShardCursor(
-        request.shard, encoded >> _TIME_BITS, encoded & (1 << _TIME_BITS) - 1, min(end_slot, SLOTS)
+        request.shard,
+        encoded >> _TIME_BITS,
+        encoded & (1 << _TIME_BITS) - 1,
+        min(end_slot, SLOTS),
+        rewinds,
     )
     if cursor.history != history:
         raise errors.StateTooOldError(
