@@ -19,6 +19,7 @@ RELEASE_SUITES := hosts ceph object-lock imaptest acl-james sieve-suite sieve-di
 SLICES := \
 	sim,SEEDS=12 \
 	sim,SEEDS=12,WITNESS=1 \
+	split-sim,SEEDS=24 \
 	disasters,SEEDS=12 \
 	disasters,SEEDS=12,BUCKET=1 \
 	fuzz,INPUTS=3000 \

@@ -272,3 +272,47 @@ async def test_a_cancelled_call_waits_for_its_thread():
     release.set()
     await asyncio.wait([task])
     assert task.cancelled()
+
+
+async def test_every_kind_of_condition_can_be_negated(node):
+    """none_of lists exactly the other messages, also for a condition that needs the record."""
+    marked = NewMessage(make_mail("the marked one", sender="carl"), ["$seen"])
+    await node.mail.append(ACCOUNT, [marked])
+    page = await node.mail.query_messages(ACCOUNT, only={"has_keyword": "$seen"})
+    message = page.rows[0].message
+    inbox = await node.mail.get_mailbox(ACCOUNT, "INBOX")
+    one = {"the marked one"}
+    others = set("abc")
+    everything = one | others
+    uids = {"mailbox_id": inbox.id, "uid_validity": inbox.uid_validity}
+    cases = {
+        "all_of": ({"filters": [in_body("marked"), {"has_keyword": "$seen"}]}, one),
+        "any_of": ({"filters": [in_body("marked"), {"deleted": True}]}, one),
+        "none_of": ({"filters": [in_body("marked")]}, others),
+        "in_mailbox_id": (inbox.id, everything),
+        "in_other_than": ({"ids": [inbox.id]}, set()),
+        "has_keyword": ("$seen", one),
+        "not_keyword": ("$seen", others),
+        "deleted": (False, everything),
+        "size_min_bytes": (message.size_bytes, one),
+        "size_below_bytes": (message.size_bytes, others),
+        "received": ({"from_ms": 1}, everything),
+        "saved": ({"from_ms": 1}, everything),
+        "sent": ({"from_ms": 1 << 50}, set()),
+        "header": ({"name": "from", "value": "carl"}, one),
+        "text": (in_body("marked").text, one),
+        "has_attachment": (False, everything),
+        "thread_id": (message.thread_id, one),
+        "modseq_min": (inbox.highest_modseq, one),
+        "uid_set": (uids | {"ranges": [4, 4]}, one),
+        "ids": ({"ids": [message.id]}, one),
+        "all_in_thread_have_keyword": ("$seen", one),
+        "some_in_thread_have_keyword": ("$seen", one),
+        "none_in_thread_have_keyword": ("$seen", others),
+    }
+    assert set(cases) == set(search_pb2.MessageFilter.DESCRIPTOR.fields_by_name)
+    for kind, (value, expected) in cases.items():
+        condition = search_pb2.MessageFilter(**{kind: value})
+        negation = search_pb2.MessageFilter(none_of={"filters": [condition]})
+        assert set(await list_subjects(node, only=condition)) == expected, kind
+        assert set(await list_subjects(node, only=negation)) == everything - expected, kind
