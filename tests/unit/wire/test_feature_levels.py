@@ -141,7 +141,7 @@ def test_replica_stops_at_an_unsupported_level() -> None:
     """A replica does not apply a command that enables a feature level above its own."""
     meta = MetaDriver(build_old_map())
     with pytest.raises(UnknownFormatError, match="supports only up to level 6"):
-        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=6))
+        meta.run(enable_level=meta_pb2.EnableLevel(feature_level=7))
 
 
 def test_a_new_cluster_begins_at_the_level_of_its_version() -> None:
@@ -214,7 +214,7 @@ def test_finalizing_the_current_level_succeeds() -> None:
     )
     assert choose_level(make_observation(), 0) == feature_levels.LEVEL
     with pytest.raises(errors.FeatureNotEnabledError):
-        choose_level(build_level_1_cluster(6, 6, 6), 6)
+        choose_level(build_level_1_cluster(7, 7, 7), 7)
 
 
 def test_status_reports_levels_and_outdated_nodes() -> None:
@@ -365,9 +365,9 @@ async def test_a_node_below_the_level_gets_no_stream(tmp_path: Path) -> None:
     try:
         address = nodes.map.nodes[0].address
         hello = raft_pb2.Hello(
-            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=5
+            cluster_id=nodes.map.cluster_id, from_node=2, to_node=1, session=7, feature_level=6
         )
-        assert feature_levels.told_in((await _exchange(address, hello)).items()) == 5  # type: ignore[arg-type]
+        assert feature_levels.told_in((await _exchange(address, hello)).items()) == 6  # type: ignore[arg-type]
         hello.ClearField("feature_level")
         with pytest.raises(grpc.aio.AioRpcError) as rejection:
             await _exchange(address, hello)
