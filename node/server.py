@@ -219,7 +219,7 @@ class NodeServer:
             resources.callback(runtime.close)
             # Create the components that communicate with peers.
             self.timer, self._lag = runtime.timer, runtime.timer.lag
-            self.budget = BackgroundBudget(self._lag.recent_lag_ms)
+            self.budget = BackgroundBudget(self._lag.recent_lag_ms, self._store.get_stalled_s)
             self._space = DiskSpace(options.reserve, lambda: host.full_peers)
             self._space.update(self._store.disk_usage())
             self._clocks = PeerClocks(self.wall_ms, self.now_s, lambda: len(maps.peers()))
@@ -437,6 +437,7 @@ class NodeServer:
         yield self._scrub.declare_task()
         yield self._repairs.declare_task()
         yield self.splitter.declare_task()
+        yield self.splitter.prefetcher.declare_task()
         yield self.search_index.declare_task()
         yield self.table_saver.declare_task()
         yield cold.monitor.declare_task()

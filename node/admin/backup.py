@@ -28,6 +28,7 @@ from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
 from mailraft.node.mailstore.splits import ownership
+from mailraft.node.replica import disk_reads
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
@@ -38,7 +39,7 @@ from mailraft.v1 import common_pb2
 from mailraft.wire import errors
 from mailraft.wire.slots import compute_slot
 
-# One read step of the log blocks the event loop for about as long as one snapshot pack.
+# The limit of one read step of the log.
 STEP_BYTES = 256 * 1024
 # The number of messages per ReadContents response.
 CONTENTS_PER_RESPONSE = 200
@@ -141,7 +142,9 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             await self._catch_up(request.group)
             self._check_owned(request)
             throttle = Throttle(self._budget)
-            for batch in _iter_contents(self._store.view(request.group), request.account_id):
+            view = self._store.view(request.group).pin(bulk=True)
+            batches = _iter_contents(view, request.account_id)
+            async for batch in disk_reads.iterate(self._store.readers, batches):
                 yield pb.ReadContentsResponse(messages=batch)
                 await throttle.pace(STEP_BYTES)
             self._check_owned(request)  # A split may have pruned the rows during the call.
@@ -228,9 +231,9 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         last_slot = self._read_last_slot(request)
         self._hold_log(group, index)
         last, version = self._store.applied(group)[0], self._version(group)
-        log, throttle = self._store.log(group), Throttle(self._budget, request.bytes_per_s)
+        throttle = Throttle(self._budget, request.bytes_per_s)
         while index < last:
-            entries = log.entries(index + 1, last, STEP_BYTES)
+            entries = await disk_reads.read_entries(self._store, group, index + 1, last, STEP_BYTES)
             # The entries were compacted, possibly during this call.
             if not entries or entries[0].index != index + 1:
                 yield pb.ReadLogResponse(

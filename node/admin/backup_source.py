@@ -20,9 +20,10 @@ from mailraft.node.cold.ranges import PackObject
 from mailraft.node.cold.readiness import RunInThread
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys
-from mailraft.node.engine.snapshot import BODY_FAMILY, PACK_ROWS, SnapshotPack
+from mailraft.node.engine.snapshot import BODY_FAMILY, SnapshotPack
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.mailstore.cold import rows
+from mailraft.node.replica import disk_reads
 from mailraft.objects.encryption import UnknownKeyError
 from mailraft.objects.s3 import BucketError
 from mailraft.wire import errors
@@ -53,7 +54,7 @@ class BackupSource:
         With `skip_lost`, the bodies of missing or damaged packs are omitted too.
         """
         self.snapshot = store.snapshot(group, bodies_above=bodies_above)
-        self._view, self._first = store.view(group).pin(), (bodies_above + 1, 0)
+        self._view, self._first = store.view(group).pin(bulk=True), (bodies_above + 1, 0)
         self._store, self._group, self._generation = store, group, store.generation(group)
         self._cold, self._run_in_thread, self._skip_lost = cold, run_in_thread, skip_lost
 
@@ -65,21 +66,24 @@ class BackupSource:
         """
         snapshot = self.snapshot
         (family, state), (_, stored) = snapshot.scans
-        for pack in snapshot.encode(family, state):
+        async for pack in self._encode(family, state):
             yield pack
-        local = _SplitScan(stored)
-        async for batch in self._iter_batches():
+        local = await disk_reads.read(self._store.readers, partial(_SplitScan, stored))
+        async for batch in disk_reads.iterate(self._store.readers, self._iter_batches()):
             cold = await self._read(batch)
             merged = heapq.merge(local.read_through(self._key(batch[-1].position)), cold)
             # A moved body also stays on disk until its log entry is compacted.
             distinct = (next(copies) for _, copies in groupby(merged, key=itemgetter(0)))
-            for pack in snapshot.encode(BODY_FAMILY, distinct):
+            async for pack in self._encode(BODY_FAMILY, distinct):
                 yield pack
-        for pack in snapshot.encode(BODY_FAMILY, local.read_through(None)):
+        async for pack in self._encode(BODY_FAMILY, local.read_through(None)):
             yield pack
         snapshot.finish()
 
-    async def _iter_batches(self) -> AsyncIterator[list[bulk.BodyLocation]]:
+    def _encode(self, family: int, scan: Iterator[_Row]) -> AsyncIterator[SnapshotPack]:
+        return disk_reads.iterate(self._store.readers, self.snapshot.encode(family, scan))
+
+    def _iter_batches(self) -> Iterator[list[bulk.BodyLocation]]:
         batch: list[bulk.BodyLocation] = []
         packs: dict[bytes, PackObject] = {}
         size_bytes = 0
@@ -95,8 +99,6 @@ class BackupSource:
             if size_bytes >= BATCH_BYTES or len(batch) >= BATCH_BODIES:
                 yield batch
                 batch, packs, size_bytes = [], {}, 0
-            elif not len(batch) % PACK_ROWS:
-                await asyncio.sleep(0)
         if batch:
             yield batch
 

@@ -40,6 +40,11 @@ CPU_SHARE_MAX = 0.1
 RAMP_S = 300.0
 PAUSE_MAX_S = 10.0  # A step holds a pinned view, so even a long step is not followed by more.
 
+# Reads that wait for the disk with the GIL held may stop a busy node's event loop for this share of
+# the time. The pause that they cause is limited, because repairs must finish even on a slow disk.
+STALL_SHARE = 0.03
+STALL_PAUSE_MAX_S = 2.0
+
 
 class LoopLag:
     """Measures how late the event loop runs, a delay that adds to the latency of every RPC.
@@ -81,10 +86,18 @@ class LoopLag:
 class BackgroundBudget:
     """The throughput and the CPU time that all throttles of a node share.
 
-    `lag_ms` returns the current event loop lag.
+    `lag_ms` returns the current event loop lag, and `stalled_s` the total time for which reads of
+    background work have stopped the event loop.
     """
 
-    def __init__(self, lag_ms: Callable[[], float] = lambda: 0.0) -> None:
+    def __init__(
+        self,
+        lag_ms: Callable[[], float] = lambda: 0.0,
+        stalled_s: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        self._stalled_s = stalled_s
+        self._charged_stalls_s = 0.0
+        self._stalls_repaid_s = -math.inf
         self._lag_ms = lag_ms
         self._throughput_repaid_s = -math.inf
         self._cpu_repaid_s = -math.inf
@@ -105,7 +118,7 @@ class BackgroundBudget:
         """Charge work that takes `duration_s` at its highest rate, and return when it is repaid."""
         start_s = max(self._throughput_repaid_s, time.monotonic())
         self._throughput_repaid_s = start_s + duration_s / FULL_RATE_TASKS
-        return self._throughput_repaid_s
+        return max(self._throughput_repaid_s, self._spend_stalls())
 
     def spend_cpu(self, cpu_s: float) -> float:
         """Charge the CPU time of a step that has just ended, and return when it is repaid."""
@@ -115,7 +128,18 @@ class BackgroundBudget:
             self._cpu_repaid_s = min(start_s + cpu_s / CPU_SHARE_MAX, now_s + PAUSE_MAX_S)
         else:
             self._cpu_repaid_s = now_s
-        return self._cpu_repaid_s
+        return max(self._cpu_repaid_s, self._spend_stalls())
+
+    def _spend_stalls(self) -> float:
+        """Charge the stalls since the last call, and return when all stalls are repaid."""
+        total_s = self._stalled_s()
+        pause_s = (total_s - self._charged_stalls_s) / STALL_SHARE
+        self._charged_stalls_s = total_s
+        if pause_s and self.is_busy():
+            now_s = time.monotonic()
+            start_s = max(self._stalls_repaid_s, now_s)
+            self._stalls_repaid_s = min(start_s + pause_s, now_s + STALL_PAUSE_MAX_S)
+        return self._stalls_repaid_s
 
 
 class Throttle:

@@ -7,6 +7,7 @@ same records under the same keys, so the simulator tests the code that runs in p
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -76,6 +77,11 @@ class Backend(Protocol):
     """
 
     on_damage: Callable[[FileDamagedError], None]
+    readers: Executor  # The threads for long reads, for which `close` waits.
+
+    @property
+    def stalled_s(self) -> float:
+        """The total time for which bulk reads have waited for the disk while holding the GIL."""
 
     @property
     def sequence(self) -> int:
@@ -91,16 +97,18 @@ class Backend(Protocol):
         """Return the value of each key in order, at a lower cost than separate `get` calls."""
 
     def scan(
-        self, family: str, start: bytes, end: bytes, *, reverse: bool = False, cache: bool = True
+        self, family: str, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the pairs with start <= key < end, as they are at the time of this call.
 
-        `cache` selects whether the blocks that are read enter the block cache. Corrupt data raises
-        CorruptionError; the scan never silently ends early.
+        Corrupt data raises CorruptionError; the scan never silently ends early.
         """
 
-    def pin(self, family: str, end: bytes) -> PinnedRows:
-        """Return a point-in-time view of the rows with key < end."""
+    def scan_bulk(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Scan like `scan` for background work, with readahead, and add to `stalled_s`."""
+
+    def pin(self, family: str, end: bytes, *, bulk: bool = False) -> PinnedRows:
+        """Return a point-in-time view of the rows with key < end. `bulk` is as in `scan_bulk`."""
 
     def batch(self) -> WriteBatchBuilder: ...
 

@@ -28,6 +28,7 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, WriteBatchBuilder
 from mailraft.node.engine.errors import GroupExistsError
+from mailraft.node.engine.fork_cursor import ForkCursor, ForkStep
 from mailraft.node.engine.generations import Generations, delete_generation
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import ReplicaMetadata
@@ -45,13 +46,18 @@ def is_complete(fork: ForkRecord) -> bool:
 class _MirroredBatch:
     """Implements WriteBatchBuilder for the writes of one group, and repeats them for its fork."""
 
-    def __init__(self, batch: WriteBatchBuilder, fork: ForkRecord) -> None:
+    def __init__(
+        self, batch: WriteBatchBuilder, fork: ForkRecord, cursor: ForkCursor | None
+    ) -> None:
+        self._cursor = cursor
         self._batch, self._prefix = batch, keys.state_prefix(fork.child, fork.generation)
 
     def put(self, family: str, key: bytes, value: bytes) -> None:
         self._batch.put(family, key, value)
         if family in _FAMILIES:
             self._batch.put(family, self._translate(key), value)
+        if self._cursor is not None and self._cursor.family == family:
+            self._cursor.note_change(key)
 
     def put_all(self, family: str, keys: Iterable[bytes], values: Iterable[bytes]) -> None:
         for key, value in zip(keys, values, strict=True):
@@ -61,11 +67,15 @@ class _MirroredBatch:
         self._batch.delete(family, key)
         if family in _FAMILIES:
             self._batch.delete(family, self._translate(key))
+        if self._cursor is not None and self._cursor.family == family:
+            self._cursor.note_change(key)
 
     def delete_range(self, family: str, start: bytes, end: bytes) -> None:
         self._batch.delete_range(family, start, end)
         if family in _FAMILIES:
             self._batch.delete_range(family, self._translate(start), self._translate(end))
+        if self._cursor is not None and self._cursor.family == family:
+            self._cursor.note_deleted_range(start, end)
 
     def _translate(self, key: bytes) -> bytes:
         return self._prefix + key[keys.STATE_PREFIX_BYTES :]
@@ -84,6 +94,7 @@ class Forks:
         self._backend, self._generations = backend, generations
         self._get_state, self._write = get_state, write
         self.by_parent: dict[GroupId, ForkRecord] = {}
+        self._cursors: dict[GroupId, ForkCursor] = {}
         self.recovering: set[GroupId] = set()  # These parents have a fork without a split.
         # The forks that have become replicas. The owner of the store takes and opens them.
         self.new_replicas: list[tuple[GroupId, ReplicaId]] = []
@@ -111,27 +122,66 @@ class Forks:
         fork = ForkRecord(format=records.FORMAT, child=child, generation=generation, token=token)
         self._save(batch, parent, fork)
 
-    def copy_step(self, parent: GroupId) -> tuple[int, int]:
-        """Copy the next keys of an incomplete fork, and return their bytes and their number."""
-        fork, source = ForkRecord(), self._get_state(parent).state_prefix
+    def open_cursor(self, parent: GroupId) -> ForkCursor:
+        """Return the cursor at the next keys of an incomplete fork.
+
+        After each read, the caller must call either `write_step` or `close_cursor`.
+        """
+        # Two callers with one cursor could write their steps in the wrong order.
+        if parent not in self._cursors or self.is_reading(parent):
+            fork = self.by_parent[parent]
+            self._cursors[parent] = ForkCursor(
+                self._backend,
+                _FAMILIES[fork.copied_families],
+                self._get_state(parent).state_prefix + fork.next_key,
+                step_rows=STEP_ROWS,
+                step_bytes=STEP_BYTES,
+            )
+        self._cursors[parent].is_in_use = True
+        return self._cursors[parent]
+
+    def is_reading(self, parent: GroupId) -> bool:
+        """Return whether a step of the copy is in progress, which `open_cursor` would discard."""
+        return parent in self._cursors and self._cursors[parent].is_in_use
+
+    def write_step(self, parent: GroupId, cursor: ForkCursor, step: ForkStep) -> None:
+        """Add the rows that a cursor has read to its fork, unless the cursor was closed since."""
+        if self._cursors.get(parent) is not cursor:
+            return
+        fork = ForkRecord()
         fork.CopyFrom(self.by_parent[parent])
-        family, target = (
-            _FAMILIES[fork.copied_families],
-            keys.state_prefix(fork.child, fork.generation),
-        )
-        batch, size_bytes, count = self._backend.batch(), 0, 0
-        start, end = source + fork.next_key, keys.prefix_end(source)
-        for key, value in self._backend.scan(family, start, end, cache=False):
-            batch.put(family, target + key[len(source) :], value)
-            size_bytes, count = size_bytes + len(key) + len(value), count + 1
-            if count >= STEP_ROWS or size_bytes >= STEP_BYTES:
-                fork.next_key = key[len(source) :] + b"\0"
-                break
+        target = keys.state_prefix(fork.child, fork.generation)
+        batch = self._backend.batch()
+        for key, value in cursor.refresh(step):
+            batch.put(cursor.family, target + key[len(target) :], value)
+        if step.is_last:
+            fork.copied_families += 1
+            fork.next_key = b""
         else:
-            fork.copied_families, fork.next_key = fork.copied_families + 1, b""
-        fork.copied_bytes += size_bytes
+            last_key, _ = step.rows[-1]
+            fork.next_key = last_key[len(target) :] + b"\0"
+        fork.copied_bytes += step.size_bytes
         self._save(batch, parent, fork)
-        return size_bytes, count
+        cursor.is_in_use = False
+        if step.is_last or cursor.is_expired:
+            self.close_cursor(parent)
+
+    def copy_step(self, parent: GroupId) -> tuple[int, int]:
+        """Copy the next keys on the calling thread, and return their bytes and their number."""
+        cursor = self.open_cursor(parent)
+        try:
+            step = cursor.read()
+            self.write_step(parent, cursor, step)
+        finally:
+            self.close_cursor(parent)
+        return step.size_bytes, len(step.rows)
+
+    def close_cursor(self, parent: GroupId) -> None:
+        """Release the files that the cursor of a fork keeps on the disk."""
+        self._cursors.pop(parent, None)
+
+    def close(self) -> None:
+        self._cursors.clear()
 
     def drop(self, parent: GroupId) -> None:
         """Delete the fork of a replica, if it has one."""
@@ -163,7 +213,8 @@ class Forks:
             execute_write(self._backend, self._generations, batch, state, write)
             self._delete(batch, state.group, fork)
             return True
-        execute_write(self._backend, self._generations, _MirroredBatch(batch, fork), state, write)
+        mirrored = _MirroredBatch(batch, fork, self._cursors.get(state.group))
+        execute_write(self._backend, self._generations, mirrored, state, write)
         effects = write.effects if isinstance(write, ApplyWrite) else ()
         if not (isinstance(effects, tuple) and effects and isinstance(effects[-1], CommitFork)):
             return False
@@ -205,6 +256,7 @@ class Forks:
         self.new_replicas.append((child, replica))
 
     def _delete(self, batch: WriteBatchBuilder, parent: GroupId, fork: ForkRecord) -> None:
+        self.close_cursor(parent)
         batch.delete(keys.META, keys.fork_record(parent))
         delete_generation(batch, fork.child, fork.generation)
 

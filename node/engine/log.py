@@ -19,6 +19,7 @@ from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.engine.groups import GroupState
 
 SAMPLES = 16
+DETACHED_BATCH_ENTRIES = 16
 
 
 def estimate_bytes(backend: Backend, state: GroupState) -> int:
@@ -58,9 +59,7 @@ class GroupLog:
         entries: list[Entry] = []
         size_bytes = 0
         expected = first
-        rows = self._backend.scan(
-            keys.LOG, keys.log_entry(self._group, first), keys.log_entry(self._group, last + 1)
-        )
+        rows = self._read_rows(first, last)
         try:
             for key, value in rows:
                 if keys.log_index(key) != expected:
@@ -105,6 +104,17 @@ class GroupLog:
             if int(record.kind) == EntryKind.COMMAND:
                 yield record.payload
 
+    def detach(self) -> GroupLog:
+        """Return a log that a reader thread can use without holding the GIL during disk reads.
+
+        It reports the entries that are compacted or truncated after this call as corrupt.
+        """
+        return _DetachedLog(self._backend, {self._group: self._groups[self._group]}, self._group)
+
+    def _read_rows(self, first: int, last: int) -> Iterator[tuple[bytes, bytes]]:
+        start = keys.log_entry(self._group, first)
+        return self._backend.scan(keys.LOG, start, keys.log_entry(self._group, last + 1))
+
     def _decode_entry(self, state: GroupState, index: int, data: bytes) -> Entry:
         record = records.parse_entry(self._group, index, data)
         bodies = self._read_bodies(state, index, record) if record.body_count else ()
@@ -123,6 +133,18 @@ class GroupLog:
             ordinal = rows.index(None)
             raise records.log_corrupt_error(self._group, index, f"body {ordinal} is missing")
         return bodies
+
+
+class _DetachedLog(GroupLog):
+    def _read_rows(self, first: int, last: int) -> Iterator[tuple[bytes, bytes]]:
+        for start in range(first, last + 1, DETACHED_BATCH_ENTRIES):
+            indexes = range(start, min(start + DETACHED_BATCH_ENTRIES, last + 1))
+            row_keys = [keys.log_entry(self._group, index) for index in indexes]
+            rows = self._backend.get_many(keys.LOG, row_keys)
+            for key, row in zip(row_keys, rows, strict=True):
+                if row is None:
+                    return
+                yield key, row
 
 
 def load_stored_log(backend: Backend, state: GroupState, log: GroupLog) -> StoredLog:

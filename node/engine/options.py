@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from rocksdict import (  # noqa: TID251
@@ -22,13 +23,15 @@ MIB: Final = 1 << 20
 _WINDOW_BITS: Final = -14  # This is RocksDB's default; zstd ignores it.
 _STATE_DICTIONARY_BYTES: Final = 64 * KIB
 _ZSTD_FAST, _ZSTD_DEFAULT = 1, 3  # Compression levels of zstd.
+_BLOB_CACHE_OPTIONS: Final = Path(__file__).with_name("blob_cache")
 
 
 @dataclass(frozen=True, slots=True)
 class StoreOptions:
     """The store settings that an operator can tune.
 
-    Memory use is about the block cache plus the memtables, regardless of the amount of data.
+    Memory use is about the block cache plus the memtables and the blob cache of 32 MiB, regardless
+    of the amount of data.
     """
 
     # Each cached message takes about 400 bytes, plus the fields derived from its header.
@@ -94,9 +97,14 @@ def table_options(cache: Cache, options: StoreOptions) -> dict[str, Options]:
 
 
 def _base_options(
-    cache: Cache, write_buffer_bytes: int, *, bloom_bits: int = 10, block_bytes: int = 16 * KIB
+    cache: Cache,
+    write_buffer_bytes: int,
+    *,
+    bloom_bits: int = 10,
+    block_bytes: int = 16 * KIB,
+    defaults: Options | None = None,
 ) -> Options:
-    family = Options(raw_mode=True)
+    family = defaults or Options(raw_mode=True)
     family.set_write_buffer_size(write_buffer_bytes)
     family.set_max_write_buffer_number(3)
     family.set_level_compaction_dynamic_level_bytes(True)
@@ -141,7 +149,9 @@ def _body_options(cache: Cache, options: StoreOptions) -> Options:
 
     Compaction then moves only references to the bodies, not their bytes.
     """
-    family = _base_options(cache, options.memtable_bytes // 2)
+    # Reader threads pass bodies to iterators and to the event loop through the blob cache.
+    _, loaded = Options.load_latest(str(_BLOB_CACHE_OPTIONS))
+    family = _base_options(cache, options.memtable_bytes // 2, defaults=loaded["default"])
     family.set_enable_blob_files(True)
     family.set_min_blob_size(512)
     family.set_blob_file_size(64 * MIB)

@@ -1,7 +1,7 @@
 """Implements backend.Backend with RocksDB.
 
-Only this module and options.py use rocksdict. flush(), compact() and collect_garbage() release the
-GIL and run on other threads. All other calls hold the GIL and run on the event loop's thread.
+Only this module and options.py use rocksdict. get_many(), flush(), compact() and collect_garbage()
+release the GIL. All other calls hold it, even while they wait for the disk on another thread.
 rocksdict raises a bare Exception with RocksDB's status as its text.
 """
 
@@ -10,8 +10,10 @@ from __future__ import annotations
 import os
 import shutil
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from itertools import repeat
 from pathlib import Path
 from stat import S_ISREG
@@ -54,6 +56,7 @@ from mailraft.node.engine.options import (
     family_options,
     table_options,
 )
+from mailraft.node.engine.stalls import StallMeter, TimedCursor
 
 INCOMING_DIRECTORY = "incoming"  # Holds the tables of a snapshot that is being received.
 
@@ -65,6 +68,9 @@ FILES_PER_STEP: Final = 8
 STEP_TABLE_FACTOR: Final = 4
 # One step of evict_cached_blocks() frees this much, which is about a thousand blocks.
 EVICTION_STEP_BYTES: Final = 4 * 1024 * 1024
+READER_THREADS: Final = 8
+READAHEAD_BYTES: Final = 256 * 1024
+_CLOSE_POLL_S: Final = 0.001
 
 _FULL = ("No space left on device", "Disk quota exceeded")
 _UNREADABLE = "Input/output error"
@@ -167,6 +173,9 @@ class RocksBackend:
         self._incoming = path.with_name(INCOMING_DIRECTORY)
         self._tables = 0
         self._collecting = threading.Lock()
+        self.readers: Executor = ThreadPoolExecutor(READER_THREADS, "store reader")
+        self._reading_threads: set[int] = set()  # These threads are in a multi-get.
+        self._stalls = StallMeter()
         self._cache, self._cache_bytes = Cache(options.block_cache_bytes), options.block_cache_bytes
         self._options = family_options(self._cache, options)
         self._table_options = table_options(self._cache, options)
@@ -191,6 +200,10 @@ class RocksBackend:
     def closed(self) -> bool:
         return self._db is None
 
+    @property
+    def stalled_s(self) -> float:
+        return self._stalls.total_s
+
     def get(self, family: str, key: bytes) -> bytes | None:
         try:
             failpoints.hit("disk.read")
@@ -199,34 +212,53 @@ class RocksBackend:
             raise self._on_read_error(error) from error
 
     def get_many(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
+        thread = threading.get_ident()
+        self._reading_threads.add(thread)
         try:
             failpoints.hit("disk.read")
             return cast("list[bytes | None]", self._families[family].get(list(keys)))
         except Exception as error:
             raise self._on_read_error(error) from error
+        finally:
+            self._reading_threads.discard(thread)
 
     def scan(
-        self, family: str, start: bytes, end: bytes, *, reverse: bool = False, cache: bool = True
+        self, family: str, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         if start >= end:
             return iter(())
         walk = _scan_backward if reverse else _scan_forward
-        return walk(*self._cursor(family, end, cache=cache), start, self._on_read_error)
+        return walk(*self._cursor(family, end), start, self._on_read_error)
 
-    def pin(self, family: str, end: bytes) -> RocksPinnedRows:
-        return RocksPinnedRows(*self._cursor(family, end, cache=True), self._on_read_error)
+    def scan_bulk(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        if start >= end:
+            return iter(())
+        # The scan fills the block cache. Otherwise RocksDB would read a table's zstd dictionary
+        # again for every block.
+        cursor, bounds = self._cursor(family, end, bulk=True)
+        return _scan_forward(cursor, bounds, start, self._on_read_error)
 
-    def _cursor(self, family: str, end: bytes, *, cache: bool) -> tuple[RdictIter, ReadOptions]:
+    def pin(self, family: str, end: bytes, *, bulk: bool = False) -> RocksPinnedRows:
+        cursor, bounds = self._cursor(family, end, bulk=bulk)
+        return RocksPinnedRows(cursor, bounds, self._on_read_error)
+
+    def _cursor(
+        self, family: str, end: bytes, *, bulk: bool = False
+    ) -> tuple[RdictIter, ReadOptions]:
         # set_iterate_lower_bound is not used, because in rocksdict 0.3.29 it sets the *upper*
         # bound.
         bounds = ReadOptions()
         bounds.set_iterate_upper_bound(end)
-        bounds.fill_cache(cache)  # type: ignore[call-arg]  # its stub lacks the argument
+        if bulk:
+            bounds.set_readahead_size(READAHEAD_BYTES)
         try:
             failpoints.hit("disk.read")
-            return self._families[family].iter(bounds), bounds
+            cursor = self._families[family].iter(bounds)
         except Exception as error:
             raise self._on_read_error(error) from error
+        if bulk:
+            cursor = cast("RdictIter", TimedCursor(cursor, self._stalls))
+        return cursor, bounds
 
     def batch(self) -> RocksBatch:
         self._require_db()
@@ -455,6 +487,10 @@ class RocksBackend:
         # otherwise keep the database locked.
         self._families.clear()
         self._handles.clear()
+        # New reads fail from here on. rocksdict cannot close a column family that is being read.
+        self.readers.shutdown()
+        while self._reading_threads:
+            time.sleep(_CLOSE_POLL_S)
         if db is None:
             return
         try:

@@ -17,6 +17,7 @@ from mailraft.node.common import failpoints
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, TableWriter
+from mailraft.node.engine.body_scan import scan_bodies
 from mailraft.node.engine.groups import GroupState
 from mailraft.node.engine.records import AppliedPosition
 
@@ -74,7 +75,7 @@ def build_pack(number: int, family: int, row_count: int, rows: bytes) -> Snapsho
 class SnapshotSource:
     """A point-in-time snapshot of a group's applied state, read as a sequence of packs.
 
-    The constructor pins all scans within one event loop iteration.
+    The constructor pins all scans within one event loop iteration. A reader thread may read them.
     """
 
     def __init__(self, backend: Backend, state: GroupState, bodies_above: int = 0) -> None:
@@ -86,12 +87,12 @@ class SnapshotSource:
         first_body = keys.body(group, generation, bodies_above + 1)
         self._sent = SnapshotTotals(0, 0, 0)
         self.scans = (
-            (STATE_FAMILY, backend.scan(keys.STATE, prefix, keys.prefix_end(prefix))),
+            (STATE_FAMILY, backend.scan_bulk(keys.STATE, prefix, keys.prefix_end(prefix))),
             # The bodies of unapplied entries belong to the log, which a snapshot does not include.
             (
                 BODY_FAMILY,
-                backend.scan(
-                    keys.BODY, first_body, keys.body(group, generation, state.applied.index + 1)
+                scan_bodies(
+                    backend, first_body, keys.body(group, generation, state.applied.index + 1)
                 ),
             ),
         )

@@ -5,8 +5,8 @@ fsync, and one flush makes all earlier writes durable for all groups. After a cr
 state therefore cannot be ahead of the Raft log.
 
 flush() runs on the disk thread and collect_garbage() on a worker thread, because they block on the
-disk and release the GIL. Everything else runs on the event loop's thread. The engine does not
-import asyncio.
+disk and release the GIL. Long reads run on `readers`. Everything else runs on the event loop's
+thread. The engine does not import asyncio.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from mailraft.node.common.interfaces import (
 )
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.backend import Backend, DiskUsage, Watermark, WriteBatchBuilder
+from mailraft.node.engine.body_scan import scan_bodies
 from mailraft.node.engine.erasure import StoreEraser
 from mailraft.node.engine.errors import (
     CorruptionError,
@@ -66,6 +67,7 @@ class NodeStore:
     def __init__(self, backend: Backend, watermark: Watermark) -> None:
         self._backend = backend
         self._watermark = watermark
+        self.readers = backend.readers
         self._groups: dict[GroupId, GroupState] = {}
         self._generations = Generations(backend)
         self.forks = Forks(backend, self._generations, self._state, self._write)
@@ -286,20 +288,24 @@ class NodeStore:
     def body_reader(self, group: GroupId) -> Callable[[int, int], bytes | None]:
         """Return a function like `body` for the current generation, which any thread may call."""
         backend, generation = self._backend, self.generation(group)
-        return lambda index, ordinal: backend.get(
-            keys.BODY, keys.body(group, generation, index, ordinal)
-        )
+
+        def read(index: int, ordinal: int) -> bytes | None:
+            # Unlike a single get, a multi-get releases the GIL.
+            [body] = backend.get_many(keys.BODY, [keys.body(group, generation, index, ordinal)])
+            return body
+
+        return read
 
     def bodies(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and bodies of a group's applied entries, starting after `after`.
 
-        The scan is a point-in-time view in key order, and it bypasses the block cache.
+        The scan is a point-in-time view in key order, and a reader thread may consume it.
         """
         state = self._state(group)
         number, generation = state.group, state.metadata.generation
         end = keys.body(number, generation, state.applied.index + 1)
         start = max(keys.body(number, generation, 0), after + b"\0" * bool(after))
-        return self._backend.scan(keys.BODY, start, end, cache=False)
+        return scan_bodies(self._backend, start, end)
 
     def log_range(self, group: GroupId) -> tuple[int, int]:
         """Return the base index, which precedes the first log entry, and the last index of a
@@ -309,11 +315,15 @@ class NodeStore:
         return state.metadata.base.index, state.last_index
 
     def rows(self, group: GroupId, *, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over a group's state rows after the key `after`, without caching them."""
+        """Iterate over a group's state rows after the key `after`, like `bodies`."""
         prefix = self._state(group).state_prefix
         start, end = prefix + after + b"\0" * bool(after), keys.prefix_end(prefix)
-        for key, value in self._backend.scan(keys.STATE, start, end, cache=False):
-            yield key[len(prefix) :], value
+        rows = self._backend.scan_bulk(keys.STATE, start, end)
+        return ((key[len(prefix) :], value) for key, value in rows)
+
+    def get_stalled_s(self) -> float:
+        """Return the total time for which bulk reads have waited for the disk with the GIL held."""
+        return self._backend.stalled_s
 
     def is_lost(self, group: GroupId) -> bool:
         """Return whether a replica was recreated after damage and has not finished rejoining."""
@@ -605,6 +615,7 @@ class NodeStore:
                 self._watermark.record(self._sync(), force=True)
         finally:
             self._watermark.close()
+            self.forks.close()
             backend.close()
 
     # ---- internals -------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Executor
 
 from mailraft.node.common.interfaces import Delete, DeleteRange, EffectRows, Effects, Put
 from mailraft.node.engine import keys
@@ -91,10 +92,27 @@ class StateView:
         size = len(self._prefix)
         return ((key[size:], value) for key, value in rows)
 
-    def pin(self) -> PinnedView:
-        return PinnedView(
-            self._backend.pin(keys.STATE, keys.prefix_end(self._prefix)), self._prefix
-        )
+    def pin(self, *, bulk: bool = False) -> PinnedView:
+        """Return a point-in-time view. `bulk` suits background work that reads rows in order."""
+        rows = self._backend.pin(keys.STATE, keys.prefix_end(self._prefix), bulk=bulk)
+        return PinnedView(rows, self._prefix)
+
+    def scan_bulk(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Return a point-in-time scan for background work, which a reader thread may consume."""
+        rows = self._backend.scan_bulk(keys.STATE, self._prefix + start, self._prefix + end)
+        size = len(self._prefix)
+        return ((key[size:], value) for key, value in rows)
+
+    @property
+    def readers(self) -> Executor:
+        """The store's threads for long reads, which must not call `get` because of its cache."""
+        return self._backend.readers
+
+    def load_bodies(self, positions: Sequence[tuple[int, int]]) -> None:
+        """Load bodies of this generation into the blob cache, without holding the GIL."""
+        size = len(self._prefix)
+        body_keys = [self._prefix + keys.body(0, 0, *each)[size:] for each in positions]
+        self._backend.get_many(keys.BODY, body_keys)
 
 
 class PinnedView:

@@ -2,7 +2,7 @@
 
 Transfers are throttled and limited by a send window. A snapshot is read from iterators that are
 created within one event loop iteration. They are kept for the whole transfer, even if the stream
-breaks and is resumed. The time for which reading blocks the event loop is measured.
+breaks and is resumed. They advance on a reader thread.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from mailraft.node.engine.errors import EngineError
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.engine.snapshot import SnapshotPack, SnapshotSource
 from mailraft.node.peers.grpc_stream import PEER_OPTIONS
+from mailraft.node.replica import disk_reads
 from mailraft.node.runtime.loop import Runtime
 from mailraft.node.runtime.snapshot_frames import end_to_wire, pack_to_wire
 from mailraft.wire.credentials import OWN_CONNECTION, AnyCredentials, open_channel
@@ -82,9 +83,7 @@ class _PackFeed:
         CorruptionError.
         """
         if self._next == len(self._unacknowledged):
-            start_s = time.perf_counter()
             pack = next(self._packs, None)
-            self.held_loop_ms = max(self.held_loop_ms, (time.perf_counter() - start_s) * 1000)
             if pack is None:
                 return None
             self._unacknowledged.append(pack)
@@ -275,8 +274,15 @@ class SnapshotSender:
             finally:
                 stream.cancel()
 
+    async def _read_pack(self, feed: _PackFeed) -> SnapshotPack | None:
+        before_s = self._store.get_stalled_s()
+        pack = await disk_reads.read(self._store.readers, feed.take)
+        stalled_ms = (self._store.get_stalled_s() - before_s) * 1000
+        feed.held_loop_ms = max(feed.held_loop_ms, stalled_ms)
+        return pack
+
     async def _pump(self, stream: _SnapshotStream, feed: _PackFeed) -> None:
-        while (pack := feed.take()) is not None:
+        while (pack := await self._read_pack(feed)) is not None:
             await stream.write(snapshot_pb2.InstallSnapshotRequest(pack=pack_to_wire(pack)))
             self.metrics.sent_bytes += pack.size_bytes
             # One throttle covers all snapshots of this node.

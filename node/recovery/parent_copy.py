@@ -21,6 +21,7 @@ from mailraft.node.engine import forks
 from mailraft.node.engine.records import encode_configuration
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.splits.commands import build_child_row
+from mailraft.node.replica import disk_reads
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.loop import Runtime
 from mailraft.wire import errors
@@ -81,7 +82,7 @@ class ParentCopies:
         store = self._runtime.store
         while (fork := store.forks.by_parent.get(parent)) and not forks.is_complete(fork):
             self._runtime.copy_space.admit_fork_step(parent)
-            store.forks.copy_step(parent)
+            await disk_reads.copy_fork_step(store, parent)
             await self._runtime.wait_durable()
 
     def adopt(self, child: GroupId) -> None:

@@ -28,10 +28,11 @@ from mailraft.node.engine.store import NodeStore
 from mailraft.node.repair.pack_scrub import PackScrub
 from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
+from mailraft.node.replica import disk_reads
 
 log = logging.getLogger(__name__)
 
-# One read step blocks the event loop for about as long as one snapshot pack.
+# The limits of one read step.
 STEP_ROWS, STEP_BYTES = 500, 256 * 1024
 ROWS_PER_S = 100_000
 # The interval between progress responses.
@@ -54,10 +55,10 @@ class BodyAudit:
     def __init__(self, store: NodeStore, group: GroupId) -> None:
         self._view = view = store.view(group)  # Holding the view keeps its generation on disk.
         self.report = audit_service_pb2.AuditBodiesResponse(applied_index=store.applied(group)[0])
-        self._counted = view.scan(keys.blob(0, 0), keys.request_bucket(0))
-        self._dead = view.scan(*keys.DEAD_BODIES)
-        self._cold = view.scan(*keys.COLD_BODIES)
-        self._free = view.scan(keys.free_body(0), keys.DEAD_BODIES[0])
+        self._counted = view.scan_bulk(keys.blob(0, 0), keys.request_bucket(0))
+        self._dead = view.scan_bulk(*keys.DEAD_BODIES)
+        self._cold = view.scan_bulk(*keys.COLD_BODIES)
+        self._free = view.scan_bulk(keys.free_body(0), keys.DEAD_BODIES[0])
         self._stored = store.bodies(group)
         self._unreferenced = 0  # The number of stored bodies that are cold or have no references.
         self._suspects: dict[_BodyPosition, None] = {}
@@ -200,7 +201,7 @@ class AuditService(audit_service_pb2_grpc.AuditServiceServicer):
     async def _audit(self, group: GroupId) -> AsyncIterator[audit_service_pb2.AuditBodiesResponse]:
         audit = BodyAudit(self._store, group)
         sent_s, throttle = time.monotonic(), Throttle(self._budget)
-        for rows, size_bytes in audit.steps():
+        async for rows, size_bytes in disk_reads.iterate(self._store.readers, audit.steps()):
             await throttle.pace(size_bytes, rows, ROWS_PER_S)
             if time.monotonic() - sent_s >= SEND_S:
                 sent_s = time.monotonic()

@@ -14,8 +14,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import closing
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import aclosing, closing
+from functools import partial
 from pathlib import Path
 
 from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
@@ -35,6 +36,7 @@ from mailraft.node.engine.files.scrub_files import (
 from mailraft.node.engine.store import DATABASE_DIRECTORY, NodeStore
 from mailraft.node.repair.rebuild import SCRUB_FILE
 from mailraft.node.repair.scrub_progress import ScrubPosition, load, load_position, save
+from mailraft.node.replica import disk_reads
 from mailraft.wire import bodies
 
 log = logging.getLogger(__name__)
@@ -49,8 +51,10 @@ FIRST_PASS_DELAY_S = 60.0
 PASS_TARGET_S, LATE_TARGET_S = 20 * 3600.0, 3600.0
 # A pass reads each byte once in its file and once more, decompressed, in its row.
 READ_FACTOR = 2.5
-# The limits of one read step. An iterator pins the files that it reads, so each one is short-lived.
+# The limits of one read step.
 STEP_BYTES, STEP_ROWS = 256 * 1024, 500
+# An iterator keeps obsolete files on the disk, so it is replaced after this time.
+ITERATOR_S_MAX = 10.0
 # A file that fails its check is checked again after this delay, because it may have been read
 # during a write.
 RECHECK_DELAY_S = 1.0
@@ -237,10 +241,11 @@ class Scrub:
         try:
             if self._store.is_quarantined(group):
                 return
-            async for rows, size_bytes in self._check_rows(group, position or ScrubPosition()):
-                await self._pace(size_bytes, rows)
-                if position is not None:
-                    await self._save()
+            async with aclosing(self._check_rows(group, position or ScrubPosition())) as steps:
+                async for rows, size_bytes in steps:
+                    await self._pace(size_bytes, rows)
+                    if position is not None:
+                        await self._save()
         except FileDamagedError:
             self.state.errors += 1  # The store has already reported the damaged file.
         except (LogCorruptError, CorruptionError, bodies.BodyCorruptError) as error:
@@ -251,42 +256,43 @@ class Scrub:
 
     async def _check_rows(
         self, group: GroupId, position: ScrubPosition
-    ) -> AsyncIterator[tuple[int, int]]:
+    ) -> AsyncGenerator[tuple[int, int], None]:
         """Verify a replica's log, bodies and state in steps, yielding the rows and bytes of
         each.
         """
-        for step in self._check_log(group):
+        async for step in self._check_log(group):
             yield step
-        sections = self._check_bodies, self._check_state
+        sections = self._scan_bodies, self._scan_state
         while position.section < len(sections):
-            rows, size_bytes, last = sections[position.section](group, bytes.fromhex(position.key))
-            position.key = last.hex()
-            if not last:
-                position.section += 1
-            yield rows, size_bytes
+            scan = sections[position.section](group, bytes.fromhex(position.key))
+            generation = self._store.generation(group)
+            until_s = time.monotonic() + ITERATOR_S_MAX
+            while time.monotonic() < until_s and self._store.generation(group) == generation:
+                rows, size_bytes, last = await disk_reads.read(
+                    self._store.readers, partial(_step, scan)
+                )
+                position.key = last.hex()
+                if not last:
+                    position.section += 1
+                yield rows, size_bytes
+                if not last:
+                    break
 
-    def _check_log(self, group: GroupId) -> Iterator[tuple[int, int]]:
-        index = 0
-        while True:
-            base, last = self._store.log_range(group)
-            index = max(index, base)
-            if index >= last:
-                return
-            entries = self._store.log(group).entries(index + 1, last, STEP_BYTES)
+    async def _check_log(self, group: GroupId) -> AsyncIterator[tuple[int, int]]:
+        # The end is fixed, because a slow scrub would never catch up with a busy log.
+        index, last = self._store.log_range(group)
+        while entries := await disk_reads.read_entries(
+            self._store, group, index + 1, last, STEP_BYTES
+        ):
             yield len(entries), sum(entry.size_bytes for entry in entries)
             index = entries[-1].index
 
-    def _check_bodies(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
-        def iter_verified() -> Iterator[tuple[bytes, int]]:
-            for key, encoded in self._store.bodies(group, after=after):
-                bodies.verify(encoded)
-                yield key, len(encoded)
+    def _scan_bodies(self, group: GroupId, after: bytes) -> Iterator[tuple[bytes, int]]:
+        return _verify_bodies(self._store.bodies(group, after=after))
 
-        return _step(iter_verified())
-
-    def _check_state(self, group: GroupId, after: bytes) -> tuple[int, int, bytes]:
+    def _scan_state(self, group: GroupId, after: bytes) -> Iterator[tuple[bytes, int]]:
         rows = self._store.rows(group, after=after)
-        return _step((key, len(key) + len(value)) for key, value in rows)
+        return ((key, len(key) + len(value)) for key, value in rows)
 
     async def _check_stopped(self) -> None:
         """Verify each newly stopped replica once, because damage may have stopped it.
@@ -328,6 +334,12 @@ def choose_rate(expected_bytes: int, read_bytes: int, elapsed_s: float) -> int:
     # The size is an estimate, so a pass that has nearly reached it must not slow down.
     remaining_bytes = max(expected_bytes - read_bytes, read_bytes // 20)
     return max(BYTES_PER_S, int(remaining_bytes / max(PASS_TARGET_S - elapsed_s, LATE_TARGET_S)))
+
+
+def _verify_bodies(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
+    for key, encoded in rows:
+        bodies.verify(encoded)
+        yield key, len(encoded)
 
 
 def _step(read: Iterator[tuple[bytes, int]]) -> tuple[int, int, bytes]:

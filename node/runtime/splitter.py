@@ -17,9 +17,11 @@ from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.engine import forks
 from mailraft.node.engine.errors import CorruptionError, GroupExistsError
 from mailraft.node.mailstore.splits import ownership
+from mailraft.node.replica import disk_reads
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.copy_space import CopySpaceError
 from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.node.runtime.pruning_prefetch import PruningPrefetcher
 from mailraft.wire import errors, feature_levels
 
 log = logging.getLogger(__name__)
@@ -51,8 +53,10 @@ class Splitter:
         self._wakeup = asyncio.Event()
         self._is_active = False
         self._durable_tokens: dict[GroupId, int] = {}
+        self.prefetcher = PruningPrefetcher(runtime.store, runtime.replicas, throttle)
 
     def wake(self) -> None:
+        self.prefetcher.wakeup.set()
         self._wakeup.set()
 
     def get_progress(self, group: GroupId, child: GroupId) -> tuple[int, int]:
@@ -119,6 +123,8 @@ class Splitter:
         """Do the next work for a replica, and return whether it must be checked again."""
         replica = self._runtime.replicas.get(group)
         if replica is None or replica.stopped or replica.is_witness:
+            if group not in self._forks.recovering:
+                self._forks.close_cursor(group)
             return False
         record, children = ownership.read_split(replica.view), self._view.list_children(group)
         slot, child = min(((slot, each) for each, slot in children.items()), default=(0, 0))
@@ -154,11 +160,12 @@ class Splitter:
             try:
                 self._runtime.copy_space.admit_fork_step(group)
             except CopySpaceError:
+                self._forks.close_cursor(group)
                 return  # The controller cancels the split unless space is freed soon.
             if now_s() >= until_s:
                 self.wake()
                 return
-            size_bytes, rows = self._forks.copy_step(group)
+            size_bytes, rows = await disk_reads.copy_fork_step(self._runtime.store, group)
             # A client's write would otherwise wait for the flush of many steps.
             await self._runtime.wait_durable()
             await self._throttle.pace(size_bytes, rows, ROWS_PER_S)

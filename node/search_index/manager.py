@@ -477,7 +477,8 @@ class SearchIndex:
             updates = await self._add_copies(shard, replica, updates, may_wait=not is_wanted)
         if replica.stopped or replica.view is not view:
             raise _InterruptedError
-        arguments = view.pin(), updates, origin, self._extractor, messages_max
+        pinned = self._store.view(replica.group).pin(bulk=True)
+        arguments = pinned, updates, origin, self._extractor, messages_max
         count = await self._run(shard, _open_and(shard.file, batches.update_accounts, *arguments))
         shard.end_batch(updates[:count], not messages_max and self._is_low_on_space)
         if not updates[0].has_more and self._wanted == (replica.group, prefixes[0]):

@@ -120,7 +120,9 @@ class Reparser:
             row = queries.get_body(
                 replica.view, account_id, message.body.index, message.body.ordinal
             )
-            raw = await blob_source.read_body(replica, blob_source.list_bodies(row)[0], call)
+            first = blob_source.list_bodies(row)[0]
+            await blob_source.prefetch(replica, [first])
+            raw = await blob_source.read_body(replica, first, call)
             derived, _ = await run_in_thread(resolve_derived, None, raw)
         except (errors.ColdStorageUnavailableError, errors.UnavailableError, errors.TimedOutError):
             raise

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Executor, Future
 from pathlib import Path
 
 from mailraft.node.engine import keys, records
@@ -228,8 +229,20 @@ class MemoryPinned:
         return (matching[::-1] if reverse else matching)[:limit]
 
 
+class InlineExecutor(Executor):
+    """Runs each function at once, because threads would make a simulation nondeterministic."""
+
+    def submit(self, function, /, *args, **kwargs):
+        future = Future()
+        future.set_result(function(*args, **kwargs))
+        return future
+
+
 class MemoryBackend:
     """An in-memory backend.Backend. Readers see `live`, and a crash leaves only `durable`."""
+
+    readers: Executor = InlineExecutor()
+    stalled_s = 0.0
 
     def __init__(self) -> None:
         self.live: Families = {family: SortedRows() for family in keys.COLUMN_FAMILIES}
@@ -261,7 +274,7 @@ class MemoryBackend:
         return [self.get(family, key) for key in keys]
 
     def scan(
-        self, family: str, start: bytes, end: bytes, *, reverse: bool = False, cache: bool = True
+        self, family: str, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         self._check_open()
         rows = self.live[family]
@@ -270,7 +283,10 @@ class MemoryBackend:
             matching.reverse()
         return self._walk(family, [(key, rows.values[key]) for key in matching])
 
-    def pin(self, family: str, end: bytes) -> MemoryPinned:
+    def scan_bulk(self, family: str, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self.scan(family, start, end)
+
+    def pin(self, family: str, end: bytes, *, bulk: bool = False) -> MemoryPinned:
         return MemoryPinned(list(self.scan(family, b"", end)))
 
     def batch(self) -> MemoryBatch:

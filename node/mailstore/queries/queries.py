@@ -298,6 +298,20 @@ def list_messages(
     )
 
 
+def list_page_keys(
+    view: View,
+    account_id: str,
+    number: int,
+    order: ListingOrder,
+    count: int,
+    cursor: PageCursor | None,
+) -> list[bytes]:
+    """Return the keys of the message records that `list_messages` reads for a page."""
+    prefix = account_key_prefix(account_id)
+    rows = islice(_scan_after_cursor(view, prefix, number, order, cursor), _clamp_page_size(count))
+    return keys.message_records(prefix, [target for _, target in rows])
+
+
 def list_uid_ranges(
     view: View, account_id: str, number: int, after: int = 0, rows: int = UIDS_MAX
 ) -> tuple[list[tuple[int, int]], int]:

@@ -23,6 +23,7 @@ from mailraft.node.mailstore.cold import summaries
 from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.rights.delegate import Delegate
+from mailraft.node.replica import disk_reads
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import stale_routes
 from mailraft.node.services.base import ColdStorageHost, HandlerCall
@@ -32,7 +33,7 @@ from mailraft.node.services.writing.content import (
     resolve_derived,
 )
 from mailraft.v1 import common_pb2, error_pb2, message_pb2
-from mailraft.wire import bodies, errors, tokens
+from mailraft.wire import bodies, errors, limits, tokens
 from mailraft.wire.deadlines import compute_time_budget
 
 log = logging.getLogger(__name__)
@@ -60,6 +61,11 @@ def read_local(replica: Replica, row: queries.BodyRow, call: HandlerCall) -> byt
     if stored is not None and len(stored) != row.stored_bytes:
         raise blob_corrupt_error(replica, row, "it has the wrong length")
     return stored
+
+
+async def prefetch(replica: Replica, rows: Sequence[queries.BodyRow]) -> None:
+    """Load bodies on a reader thread, so that `read_local` does not wait for the disk."""
+    await disk_reads.prefetch_bodies(replica.view, [(row.index, row.ordinal) for row in rows])
 
 
 async def read_compressed(
@@ -133,6 +139,8 @@ async def read_range(
         if begin >= end_bytes:
             return
         if begin + body.size_bytes > offset_bytes:
+            if row.size_bytes > limits.BODY_IN_PAGE_MAX_BYTES or row.parts:
+                await prefetch(replica, [body])
             stored = read_local(replica, body, call)
             if stored is None and begin <= offset_bytes:
                 summary = summaries.read_summary(replica.view, row)

@@ -29,6 +29,9 @@ async def GetBlob(request: pb.GetBlobRequest, call: HandlerCall) -> pb.GetBlobRe
         response.truncated = True
     defer = request.defer_cold_read
     is_whole = not begin and length >= row.size_bytes and not row.parts
+    # For one small body, the switch to a thread usually costs more than the read.
+    if is_whole and row.size_bytes > limits.BODY_IN_PAGE_MAX_BYTES:
+        await blob_source.prefetch(snapshot.replica, [row])
     if request.accept_zstd and is_whole:
         stored = await blob_source.read_compressed(snapshot.replica, row, call, defer=defer)
         try:

@@ -17,6 +17,8 @@ from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore.queries import queries, search, search_scans, uid_gaps
 from mailraft.node.mailstore.queries.text_conditions import Pause
 from mailraft.node.mailstore.queries.threads import ThreadReader
+from mailraft.node.replica import disk_reads
+from mailraft.node.replica.shard import Replica
 from mailraft.node.search_index.manager import SearchIndex
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
@@ -38,6 +40,8 @@ from mailraft.wire import errors, limits, tokens
 from mailraft.wire.server.serialized import SerializedResponse
 
 UID_PAIRS_MAX = 100_000
+# The records of a larger page, such as that of an export, are first loaded on a reader thread.
+INLINE_MESSAGES_MAX = 250
 _UID = struct.Struct(">I")
 _CURSOR = struct.Struct(">IIq")  # The UIDVALIDITY, the last UID and the last received time.
 
@@ -287,8 +291,13 @@ class ListingHandler:
                 )
                 page = await self._scheduler.run(work, view, call)
             else:
+                if min(count, record.total_messages) > INLINE_MESSAGES_MAX:
+                    row_keys = queries.list_page_keys(
+                        view, request.account_id, record.mailbox, order, count, cursor
+                    )
+                    await _prefetch_rows(snapshot.replica, view, row_keys)
                 page = queries.list_messages(
-                    snapshot.view,
+                    view,
                     request.account_id,
                     record,
                     order,
@@ -376,6 +385,15 @@ class ListingHandler:
             uid_validity=record.uid_validity,
             uid_next=record.uid_next,
         )
+
+
+async def _prefetch_rows(replica: Replica, view: PinnableView, row_keys: list[bytes]) -> None:
+    """Load rows into the block cache, while `view` keeps showing the same state."""
+    applied_index = replica.applied_index
+    view.pin()
+    await disk_reads.prefetch_rows(replica.view, row_keys)
+    if replica.applied_index == applied_index:
+        view.close()  # The live view is cheaper to read.
 
 
 def _find_by_id(

@@ -92,7 +92,9 @@ class RunningNode:
         )
         self._start(self.runtime.run(self._send, lambda each: self._start(self._transfer(each))))
         runner = BackgroundRunner(METRICS.background, asyncio.sleep)
-        for task in (self.splitter.declare_task(), keeper.declare_task()):
+        for task in (
+            each.declare_task() for each in (self.splitter, self.splitter.prefetcher, keeper)
+        ):
             # A retry would hide an error from the simulation.
             self._start(runner.run(replace(task, on_failure=OnFailure.STOP_NODE)))
         self._start(self._follow_map())

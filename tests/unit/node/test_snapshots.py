@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import grpc
 import pytest
+from tests.support.background import start_task
 
 from mailraft.internal.v1 import peer_service_pb2_grpc, snapshot_pb2
 from mailraft.node.common import failpoints
@@ -337,6 +338,7 @@ async def test_a_partial_snapshot_is_taken_over_paced_and_finally_deleted(
         assert (await new.read()).packs_held == count_rows() == 3
         new.cancel()
     monkeypatch.setattr(snapshot_receiver, "RESUME_S_MAX", 0.0)
-    expiring = asyncio.create_task(node._snapshot_receiver.run(lambda _: asyncio.sleep(0.01)))
+    monkeypatch.setattr(snapshot_receiver, "EXPIRE_EVERY_S", 0.01)
+    expiring = start_task(node._snapshot_receiver.declare_task())
     await wait_until(lambda: count_rows() == 0)
     expiring.cancel()
