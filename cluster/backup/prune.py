@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from itertools import islice
 
 from mailraft.cluster.backup.concurrency import read_ahead
 from mailraft.cluster.backup.format.archive import (
@@ -25,6 +26,7 @@ from mailraft.cluster.backup.format.manifest import (
     format_conflict_name,
     list_intact_backups,
 )
+from mailraft.cluster.backup.format.segment_name import parse_link
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.ownership import check_no_conflict
 from mailraft.cluster.backup.retention import select_long_term
@@ -60,8 +62,9 @@ def prune(
     one older backup for each of `weekly` weeks and `monthly` months.
 
     At least one backup is kept, and so is everything that an unfinished backup needs. The newest
-    backup is read in full first, unless the caller has just taken it and passes it as
-    `verified_id`. With `drop_damaged`, the other backups are read too, and removed if damaged.
+    backup is read first. If the caller has just taken it and passes it as `verified_id`, the chunks
+    that it has reused are not read again. With `drop_damaged`, the other backups are read too, and
+    removed if they are damaged.
 
     Raises StoreBusyError if the store is locked, and StoreSharedError if a copy of the cluster has
     used it, unless `force` ends that conflict. Raises DamagedBackupError or BackupKeyError, and
@@ -95,9 +98,11 @@ def prune(
         sizes = dict(store.list("chunks/"))
         needed = {chunk.name for each in kept for chunk in each.chunks()}
         chunks = [name for name in sizes if name not in needed and not name.endswith(unfinished)]
-        segments = _find_obsolete_segments(store, cluster_id, logged)
+        segments, lost = _find_obsolete_segments(store, cluster_id, logged)
         manifests = [*unreadable, *(each.name for each in removed)]
-        if own and own[-1].id != verified_id and (manifests or segments or chunks):
+        if own and (manifests or segments or chunks):
+            if own[-1].id == verified_id:
+                checker.trust(each for each in own if each.id == own[-1].parent)
             checker.require_intact(own[-1])
         manifest_sizes = dict(store.list("clusters/"))
         freed = sum(sizes[name] for name in chunks)
@@ -108,7 +113,8 @@ def prune(
             # The plan is valid only if no backup began while it was made. After this check it
             # stays valid, however late the deletions take effect.
             store.confirm_lock()
-            record_prune(store, cluster_id, [each for each in own if each not in removed], segments)
+            remaining = [each for each in own if each not in removed]
+            record_prune(store, cluster_id, remaining, [*segments, *lost])
             # Delete manifests first. If the prune is interrupted, the next one removes the orphaned
             # files.
             store.delete(*manifests)
@@ -134,6 +140,9 @@ class _BackupChecker:
         files = (each for shard in manifest.shards for each in shard.iter_files())
         with closing(read_ahead(self._store, self._check, files)) as problems:
             return next(filter(None, problems), "")
+
+    def trust(self, manifests: Iterable[BackupManifest]) -> None:
+        self._problems |= {chunk.name: "" for each in manifests for chunk in each.chunks()}
 
     def require_intact(self, newest: BackupManifest) -> None:
         if problem := self.find_problem(newest):
@@ -164,13 +173,13 @@ def _check_manifests(
 
 def _find_obsolete_segments(
     store: BackupStore, cluster_id: str, kept: list[BackupManifest]
-) -> list[str]:
-    """Return the segments that lie entirely before the oldest kept backup.
+) -> tuple[list[str], list[str]]:
+    """Return the stored and the missing segments that lie entirely before the oldest kept backup.
 
     The last segment is always kept, because it records how far each shard is archived.
     """
     if not kept:
-        return []
+        return [], []
     floor = {
         shard.group: ArchivePosition(shard.index, 0, kept[0].configuration_version(shard.group))
         for shard in kept[0].shards
@@ -201,7 +210,15 @@ def _find_obsolete_segments(
         if not all(_is_obsolete(each, get_floor(each)) for each in segment.shards):
             break
         count += 1
-    return names[: min(count, len(names) - 1)]
+    count = max(0, min(count, len(names) - 1))
+    lost = []
+    # The first remaining segment would keep reporting a missing predecessor that nothing needs.
+    for number, segment in islice(iter_intact(count), 1):
+        link = parse_link(names[number])
+        is_covered = all(_starts_before(each, get_floor(each)) for each in segment.shards)
+        if number == count and link is not None and is_covered:
+            lost.append(f"{link.previous_ms:015}-*")
+    return names[:count], lost
 
 
 def _starts_before(shard: pb.ShardLog, floor: ArchivePosition) -> bool:

@@ -1,5 +1,8 @@
 """Continuously archives the Raft log of a cluster, and takes base backups on a schedule.
 
+Three tasks run side by side. One archives the log, one takes backups and prunes and verifies the
+store, and one reports to the nodes, which raise the alarms.
+
 The child of a split is archived from its first entry. If the parent has a forced recovery before
 the split is archived, both shards have a gap until the next base backup.
 """
@@ -18,14 +21,16 @@ from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.format.archive import IDLE_HEAD_S, ArchivePosition, LogArchive
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.history import compute_history
-from mailraft.cluster.backup.format.manifest import BackupManifest, ShardBackup, list_intact_backups
+from mailraft.cluster.backup.format.manifest import BackupManifest, list_intact_backups
 from mailraft.cluster.backup.format.store import BackupStore, StoreBusyError, StoreUnavailableError
 from mailraft.cluster.backup.node_client import BackupNodeClient, LogRead
 from mailraft.cluster.backup.ownership import StoreOwnership, StoreSharedError
-from mailraft.cluster.backup.prune import prune
+from mailraft.cluster.backup.repair import VERIFY_BYTES_PER_S, StoreRepair
+from mailraft.cluster.backup.schedule import BackupSchedule, BackupTimer, ScheduledPrune
+from mailraft.cluster.backup.scrub import collect_positions, is_before
 from mailraft.cluster.backup.shard_map import collect_origins
 from mailraft.common.concurrency import run_concurrently
-from mailraft.internal.v1 import raft_pb2
+from mailraft.internal.v1 import backup_status_pb2, raft_pb2
 from mailraft.wire import errors
 
 log = logging.getLogger(__name__)
@@ -34,10 +39,14 @@ POLL_S = 2.0
 # A segment is written at this interval, or earlier if the buffer reaches this size.
 SEGMENT_S = 10.0
 SEGMENT_BYTES = 16 * 1024 * 1024
-PRUNE_RETRY_S = 60.0
+REPORT_S = 5.0
+PROBLEM_CHARACTERS_MAX = 500
 # A copy of a busy cluster is refused by the store if it is older than this.
 RENEW_TOKEN_S = 60.0
 BACKUP_RETRY_S = 300.0  # The delay after a scheduled backup could not read a shard.
+# The delay between backups that fail or leave the store unusable doubles between these limits.
+BACKOFF_S_MIN = 2.0
+BACKOFF_S_MAX = 600.0
 # The number of shards that are polled concurrently.
 CONCURRENT = 8
 # The reasons for taking a base backup, as reported to the user.
@@ -46,6 +55,7 @@ BEGIN, GAP, SCHEDULED = (
     "the log was compacted before it was archived",
     "scheduled backup",
 )
+DAMAGED = "the store could not restore the current state"
 FORCED = (
     "a shard had a forced recovery; the data that it lost is archived up to this point: "
     "mailraft restore account ACCOUNT --before-recovery"
@@ -60,14 +70,6 @@ class ArchiveProgress:
     stored_bytes: int
     behind_s: float  # The lag of the furthest-behind shard; infinite if one was never read.
     failed: dict[int, str]  # The error of each shard that could not be read.
-
-
-@dataclass(frozen=True, slots=True)
-class BackupSchedule:
-    """The interval between scheduled base backups, and the number of backups to keep."""
-
-    every_s: float = 0.0  # 0 disables scheduled backups.
-    keep: int = 0  # 0 keeps all backups.
 
 
 @dataclass(slots=True)
@@ -87,7 +89,13 @@ class LogArchiver:
     poll_s: float = POLL_S
     segment_s: float = SEGMENT_S
     bytes_per_s: int = 0
+    verify_bytes_per_s: int = VERIFY_BYTES_PER_S
     _archive: LogArchive = field(init=False)
+    _timer: BackupTimer = field(init=False)
+    _pruning: ScheduledPrune = field(init=False)
+    _repair: StoreRepair = field(init=False)
+    # This protects the positions and the buffer, which the end of a base backup changes too.
+    _mutex: asyncio.Lock = field(default_factory=asyncio.Lock)
     _ownership: StoreOwnership = field(init=False)
     _buffered: dict[int, list[raft_pb2.LogEntry]] = field(default_factory=dict)
     # Includes the buffered entries.
@@ -95,28 +103,111 @@ class LogArchiver:
     _failed: dict[int, str] = field(default_factory=dict)
     _buffered_bytes: int = 0
     _last_write_s: float = 0.0
-    _newest_backup_ms: int = 0
     _next_attempt_s: float = 0.0  # No scheduled backup begins before this time.
-    _prune_retry_s: float = math.inf
+    _backup_problem: str = ""
+    # The shards whose archive can continue only after a base backup.
+    _forced: set[int] = field(default_factory=set)
+    _stalled: set[int] = field(default_factory=set)
+    # Where the archive has continued after a gap that no base backup has ended yet.
+    _gap_ends: dict[int, ArchivePosition] = field(default_factory=dict)
+    # The monotonic times up to which each shard is buffered, and up to which it is stored.
+    _read_s: dict[int, float] = field(default_factory=dict)
+    _archived_s: dict[int, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._archive = LogArchive(self.store, self.nodes.map.cluster_id)
+        cluster_id = self.nodes.map.cluster_id
+        self._archive = LogArchive(self.store, cluster_id)
         self._ownership = StoreOwnership(self.nodes, self.store)
+        self._timer = BackupTimer(self.store, cluster_id, self._ownership.clock)
+        self._pruning = ScheduledPrune(self.store, cluster_id)
+        self._repair = StoreRepair(
+            self.nodes,
+            self._archive,
+            self._append_segment,
+            verify_bytes_per_s=self.verify_bytes_per_s,
+            node_bytes_per_s=self.bytes_per_s,
+        )
 
     async def run(self) -> None:
         """Archive the log until cancelled.
 
-        Node errors are reported and retried.
-
-        Raises DamagedBackupError, StoreSharedError or StoreUnavailableError.
+        Node errors are reported and retried. Raises StoreSharedError or StoreUnavailableError, or
+        the error of the first backup.
         """
-        await self.begin()
+        await self._open()
+        try:
+            await run_concurrently([self._serve, self._report_forever], 2)
+        finally:
+            await self.nodes.record_status(self.build_status())
+
+    async def begin(self) -> None:
+        """Resume at the end of the archive or after the newest backup, taking a first backup if
+        needed.
+        """
+        await self._open()
+        if self._stalled:
+            await self._take_base_backup(BEGIN)
+
+    async def step(self) -> None:
+        """Poll every shard once, then write a segment or take a backup if one is needed."""
+        await self._archive_once()
+        await self._maintain_once()
+
+    async def verify_step(self) -> None:
+        """Verify the next files of the store. A later `step` takes a backup if that is needed."""
+        await self._repair.step()
+
+    def build_status(self) -> backup_status_pb2.BackupStatus:
+        findings = self._repair.findings
+        status = backup_status_pb2.BackupStatus(
+            prune_problem=self._pruning.problem[:PROBLEM_CHARACTERS_MAX],
+            backup_problem=self._backup_problem[:PROBLEM_CHARACTERS_MAX],
+            damaged_files=len(findings.lost_files),
+            damaged_name=next(iter(findings.lost_files), ""),
+        )
+        unrestorable = {*self._forced, *self._stalled, *self._gap_ends, *findings.unrestorable}
+        now_s = time.monotonic()
+        for group in self.nodes.groups:
+            # The lag of a new shard counts from its first report.
+            archived_s = self._archived_s.setdefault(group, now_s)
+            status.shards.add(
+                group=group,
+                lag_ms=int((now_s - archived_s) * 1000),
+                has_open_gap=group in unrestorable,
+                gaps=findings.gaps[group],
+                is_damaged=group in findings.damaged,
+            )
+        return status
+
+    async def _open(self) -> None:
+        store = self.store
+        await self._ownership.confirm()
+        await call_store(store, self._archive.open)
+        self._positions = dict(self._archive.positions)
+        self._last_write_s = time.monotonic()
+        manifests, damaged = await call_store(
+            store, list_intact_backups, store, self._archive.cluster_id
+        )
+        await self._pruning.resume(has_damaged_manifest=bool(damaged))
+        await self._repair.load()
+        self._add_children()
+        if manifests:
+            # A shard that is not yet archived starts after the newest backup.
+            self._positions = collect_positions(manifests[-1]) | self._positions
+        self._add_children()
+        self._stalled = set(self.nodes.groups)
+        if manifests:
+            self._stalled -= self._positions.keys()
+        for group, position in self._positions.items():
+            age_ms = max(0, self._ownership.clock.now_ms() - position.time_ms)
+            self._archived_s[group] = time.monotonic() - age_ms / 1000
+
+    async def _serve(self) -> None:
+        if not self._positions:
+            await self._take_base_backup(BEGIN)
         is_available = True
         try:
-            while True:
-                start_s = time.monotonic()
-                await self.step()
-                await asyncio.sleep(max(0.0, start_s + self.poll_s - time.monotonic()))
+            await run_concurrently([self._archive_forever, self._maintain_forever], 2)
         except (StoreSharedError, StoreUnavailableError):
             # The next run reads the buffered entries from the nodes again.
             is_available = False
@@ -124,54 +215,102 @@ class LogArchiver:
         finally:
             if is_available:
                 await self._confirm_and_flush(force_head=True)
+                await self._repair.save()
 
-    async def begin(self) -> None:
-        """Resume at the end of the archive or after the newest backup, taking a first backup if
-        needed.
+    async def _report_forever(self) -> None:
+        while True:
+            await asyncio.sleep(REPORT_S)
+            await self.nodes.record_status(self.build_status())
+
+    async def _archive_forever(self) -> None:
+        while True:
+            start_s = time.monotonic()
+            await self._archive_once()
+            await asyncio.sleep(max(0.0, start_s + self.poll_s - time.monotonic()))
+
+    async def _maintain_forever(self) -> None:
+        backoff_s = 0.0
+        allowed_s = -math.inf
+        while True:
+            start_s = time.monotonic()
+            if start_s >= allowed_s:
+                is_urgent = bool(self._find_backup_reason())
+                await self._maintain_once()
+                if is_urgent:
+                    if start_s > allowed_s + BACKOFF_S_MAX:
+                        backoff_s = 0.0
+                    backoff_s = min(max(2 * backoff_s, BACKOFF_S_MIN), BACKOFF_S_MAX)
+                    allowed_s = time.monotonic() + backoff_s
+            if time.monotonic() >= self._repair.due_s:
+                await self.verify_step()
+            await asyncio.sleep(min(self.poll_s, max(0.0, self._repair.due_s - time.monotonic())))
+
+    async def _archive_once(self) -> None:
+        async with self._mutex:
+            start_s = time.monotonic()
+            reads = await self._poll()
+            self._forced = {
+                group
+                for group, read in reads.items()
+                if _get_read_history(read) > self._get_archived_history(group)
+            }
+            gaps = {group for group, read in reads.items() if read.gap} - self._forced
+            for group in reads.keys() - self._forced - gaps:
+                self._buffer(group, reads[group], start_s)
+            # Nodes before release 0.7.0 do not say where their log ends.
+            skipped = {group: reads[group] for group in gaps if reads[group].applied_index}
+            unknown = set(self.nodes.groups) - self._positions.keys()
+            self._stalled = (gaps - skipped.keys()) | unknown
+            is_segment_due = time.monotonic() - self._last_write_s >= self.segment_s
+            if skipped or self._forced or is_segment_due or self._buffered_bytes >= SEGMENT_BYTES:
+                await self._confirm_and_flush()
+            if skipped:
+                await self._skip_gaps(skipped)
+
+    async def _skip_gaps(self, reads: dict[int, LogRead]) -> None:
+        """Continue the archive of shards at the current ends of their logs.
+
+        If it waited for the base backup, a busy shard would have another gap by then.
         """
-        await self._ownership.confirm()
-        await call_store(self.store, self._archive.open)
-        self._positions = dict(self._archive.positions)
-        self._last_write_s = time.monotonic()
-        manifests = await self._list_backups()
-        self._add_children()
-        # A shard that is not yet archived starts after the newest backup.
-        for shard in manifests[-1].shards if manifests else ():
-            self._positions.setdefault(shard.group, _get_backup_position(manifests[-1], shard))
-        self._add_children()
-        missing = set(self.nodes.groups) - self._positions.keys()
-        if missing or not manifests:
-            await self._take_base_backup(BEGIN, missing or set(self.nodes.groups))
+        # Record how far the log is complete, because the next head file will not.
+        await self._write_positions(force_segment=True)
+        for group, read in reads.items():
+            end = ArchivePosition(read.applied_index, read.time_ms, read.configuration_version)
+            self._positions[group] = end
+            self._gap_ends[group] = end
+        await self._write_positions(force_segment=True)
 
-    async def step(self) -> None:
-        """Poll every shard once, then write a segment or take a backup if one is needed."""
-        reads = await self._poll()
-        forced = {
-            group
-            for group, read in reads.items()
-            if _get_read_history(read) > self._get_archived_history(group)
-        }
-        gaps = {group for group, read in reads.items() if read.gap} - forced
-        gaps |= set(self.nodes.groups) - self._positions.keys()
-        for group in reads.keys() - forced - gaps:
-            self._buffer(group, reads[group])
-        is_segment_due = time.monotonic() - self._last_write_s >= self.segment_s
-        if is_segment_due or self._buffered_bytes >= SEGMENT_BYTES:
-            await self._confirm_and_flush()
-        if forced or gaps:
-            await self._confirm_and_flush()
-            await self._take_base_backup(FORCED if forced else GAP, forced | gaps)
-        elif await self._is_backup_due():
-            await self._take_base_backup(SCHEDULED, set())
-        elif time.monotonic() >= self._prune_retry_s:
-            await self._prune()
+    def _find_backup_reason(self) -> str:
+        """Return why the current state cannot be restored without a base backup, or ""."""
+        if self._forced:
+            return FORCED
+        if self._stalled or self._gap_ends:
+            return GAP
+        return DAMAGED if self._repair.findings.unrestorable else ""
+
+    async def _maintain_once(self) -> None:
+        may_be_scheduled = time.monotonic() >= self._next_attempt_s
+        if reason := self._find_backup_reason():
+            await self._take_base_backup(reason)
+        elif may_be_scheduled and await self._timer.is_due(self.schedule.every_s):
+            await self._take_base_backup(SCHEDULED)
+        else:
+            if may_be_scheduled:
+                self._backup_problem = ""  # Another process may have taken the backup.
+            if time.monotonic() >= self._pruning.retry_s:
+                await self._pruning.run(self.schedule)
+                self._repair.request_survey()
 
     def flush(self, *, force_head: bool = False) -> None:
         """Write the buffered entries to the archive and report progress."""
         count = sum(map(len, self._buffered.values()))
         stored = self._archive.add(self._buffered, self._positions, force_head=force_head)
-        self._buffered, self._buffered_bytes, self._last_write_s = {}, 0, time.monotonic()
-        self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), dict(self._failed)))
+        self._buffered = {}
+        self._buffered_bytes = 0
+        self._last_write_s = time.monotonic()
+        self._archived_s |= self._read_s
+        failed = dict.fromkeys(self._gap_ends, GAP) | self._failed
+        self.on_progress(ArchiveProgress(count, stored, self._compute_lag_s(), failed))
 
     async def _confirm_and_flush(self, *, force_head: bool = False) -> None:
         await self._ownership.confirm(RENEW_TOKEN_S if self._buffered else IDLE_HEAD_S)
@@ -242,7 +381,7 @@ class LogArchiver:
         """Return how many forced recoveries precede the end of the shard's archived log."""
         return self._positions[group].history
 
-    def _buffer(self, group: int, read: LogRead) -> None:
+    def _buffer(self, group: int, read: LogRead, read_s: float) -> None:
         index = self._positions[group].index
         if read.entries and [each.index for each in read.entries] != list(
             range(index + 1, index + 1 + len(read.entries))
@@ -256,49 +395,57 @@ class LogArchiver:
             index = read.entries[-1].index
         # A replica that lags behind the archive cannot show that the archive is current.
         if read.applied_index >= index:
+            self._read_s[group] = read_s
             self._positions[group] = ArchivePosition(
                 index, read.time_ms, read.configuration_version
             )
 
-    async def _take_base_backup(self, reason: str, groups: set[int]) -> None:
-        """Take a base backup, and restart the archive of the given shards from its position."""
-        # The head file that is written below must not claim entries that are only buffered.
-        if self._buffered:
-            await self._confirm_and_flush()
+    async def _take_base_backup(self, reason: str) -> None:
+        """Take a base backup, restart the archive of the shards that waited for it, and prune."""
+        groups = self._forced | self._stalled
+        began_s = time.monotonic()
         try:
             manifest = await self.take_backup()
-        except (StoreBusyError, errors.MailraftError) as error:
+        except (StoreBusyError, DamagedBackupError, errors.MailraftError) as error:
+            self._backup_problem = str(error)
             if reason == BEGIN and not self._positions.keys() >= set(self.nodes.groups):
                 raise  # There is no earlier position to continue from.
             log.warning("could not take a backup: %s", error)
-            # The log is not polled during an attempt, which may wait minutes for cold storage.
-            if isinstance(error, errors.MailraftError):
-                self._next_attempt_s = time.monotonic() + BACKUP_RETRY_S
+            delay_s = self.poll_s if isinstance(error, StoreBusyError) else BACKUP_RETRY_S
+            self._next_attempt_s = time.monotonic() + delay_s
             return
+        self._backup_problem = ""
+        self._timer.record(manifest.id, began_s)
+        self._repair.record_backup()
+        async with self._mutex:
+            await self._continue_after(manifest, groups)
+        self.on_backup(manifest, reason)
+        # A store that has just lost files may have lost the rewritten ones too.
+        await self._pruning.run(self.schedule, "" if reason == DAMAGED else manifest.id)
+
+    async def _continue_after(self, manifest: BackupManifest, groups: set[int]) -> None:
+        # The head file that is written below must not claim entries that are only buffered.
+        if self._buffered:
+            await self._confirm_and_flush()
         self._add_children()
-        if reason == FORCED:
+        if self._forced:
             # Record how far the previous history is complete, because the next head file will not.
             await self._write_positions(force_segment=True)
-        for shard in manifest.shards:
-            if shard.group in groups or shard.group not in self._positions:
-                self._positions[shard.group] = _get_backup_position(manifest, shard)
+        for group, position in collect_positions(manifest).items():
+            current = self._positions.get(group)
+            # The archive may have passed the backup while that was being taken.
+            if current is None or (group in groups and is_before(current, position)):
+                self._positions[group] = position
+            if group in self._gap_ends and not is_before(position, self._gap_ends[group]):
+                del self._gap_ends[group]
+        self._forced -= groups
+        self._stalled -= groups
         await self._write_positions(force_segment=bool(groups))
-        self.on_backup(manifest, reason)
-        if self.schedule.keep:
-            await self._prune()
 
-    async def _prune(self) -> None:
-        """Prune the store, or schedule another attempt if another process has locked it."""
-        self._prune_retry_s = math.inf
-        try:
-            cluster_id = self.nodes.map.cluster_id
-            await call_store(self.store, prune, self.store, cluster_id, self.schedule.keep)
-        except StoreBusyError as error:
-            log.warning("could not prune the backup store, and will try again: %s", error)
-            self._prune_retry_s = time.monotonic() + PRUNE_RETRY_S
-        except (StoreSharedError, DamagedBackupError) as error:
-            # A traceback adds nothing.
-            log.error("nothing was pruned: %s; see docs/backup.md", error)  # noqa: TRY400
+    async def _append_segment(self) -> None:
+        async with self._mutex:
+            await self._confirm_and_flush()
+            await self._write_positions(force_segment=True)
 
     async def _write_positions(self, *, force_segment: bool) -> None:
         add = partial(
@@ -306,30 +453,11 @@ class LogArchiver:
         )
         await call_store(self.store, add)
 
-    async def _list_backups(self) -> list[BackupManifest]:
-        """Return the intact backups. Each base backup and each prune reports the damaged ones."""
-        cluster_id = self.nodes.map.cluster_id
-        return (await call_store(self.store, list_intact_backups, self.store, cluster_id))[0]
-
-    async def _is_backup_due(self) -> bool:
-        if not self.schedule.every_s or time.monotonic() < self._next_attempt_s:
-            return False
-        due_ms = (time.time() - self.schedule.every_s) * 1000
-        # This runs at every poll, so the manifests are read only when a backup seems to be due.
-        if self._newest_backup_ms <= due_ms:
-            manifests = await self._list_backups()
-            self._newest_backup_ms = manifests[-1].began_ms if manifests else 0
-        return self._newest_backup_ms <= due_ms
-
     def _compute_lag_s(self) -> float:
         oldest_ms = min((each.time_ms for each in self._positions.values()), default=0)
-        return max(0.0, time.time() - oldest_ms / 1000) if oldest_ms else float("inf")
-
-
-def _get_backup_position(manifest: BackupManifest, shard: ShardBackup) -> ArchivePosition:
-    return ArchivePosition(
-        shard.index, manifest.began_ms, manifest.configuration_version(shard.group)
-    )
+        if not oldest_ms:
+            return math.inf
+        return max(0, self._ownership.clock.now_ms() - oldest_ms) / 1000
 
 
 def _get_read_history(read: LogRead) -> int:

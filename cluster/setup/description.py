@@ -123,6 +123,16 @@ class BackupDescription(SettingsTable):
     key_file: Annotated[str, AfterValidator(_validate_plain_path)] | None = None  # On the host.
     base_every: Hours = Field(default=24, ge=0)
     keep: int = Field(default=14, ge=0)
+    keep_weekly: int | None = Field(default=None, ge=0)
+    keep_monthly: int | None = Field(default=None, ge=0)
+    rate: int | None = Field(default=None, ge=0)  # In MiB/s.
+    verify_rate: int | None = Field(default=None, ge=1)  # In MiB/s.
+
+    @model_validator(mode="after")
+    def _require_pruning(self) -> Self:
+        if (self.keep_weekly or self.keep_monthly) and not self.keep:
+            raise ValueError("keep_weekly and keep_monthly have no effect, because keep is 0")
+        return self
 
     @property
     def is_bucket(self) -> bool:

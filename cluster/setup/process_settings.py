@@ -152,6 +152,14 @@ def _render_backup(plan: HostPlan) -> RenderedProcess:
     backup, path = plan.backup, f"{SETTINGS_DIRECTORY}/backup.env"
     assert backup is not None
     options = f"--store {backup.store} --base-every {backup.base_every:g} --keep {backup.keep}"
+    for flag, value in (
+        ("--keep-weekly", backup.keep_weekly),
+        ("--keep-monthly", backup.keep_monthly),
+        ("--rate", backup.rate),
+        ("--verify-rate", backup.verify_rate),
+    ):
+        if value:
+            options += f" {flag} {value}"
     if backup.key_file is not None:
         options += f" --key-file {backup.key_file}"
     variables = {

@@ -186,6 +186,10 @@ class ShardNodes:
         """Return no responses, as for nodes of an earlier release."""
         return {}
 
+    async def record_status(self, status: object) -> set[int]:
+        self.status = status
+        return {1}
+
     async def read_log(self, group: int, after_index: int, _bytes_per_s: int) -> LogRead:
         engine, version = self.shard.engine, self.shard.configuration_version
         last, at = engine.applied(group)[0], after_index
@@ -193,7 +197,7 @@ class ShardNodes:
         while at < last:
             entries = engine.log(group).entries(at + 1, last, STEP_BYTES)
             if not entries or entries[0].index != at + 1:
-                return LogRead(gap=True, configuration_version=version)
+                return LogRead(last, log_read.time_ms, gap=True, configuration_version=version)
             log_read.entries += map(entry_to_wire, entries)
             at = entries[-1].index
         return log_read

@@ -67,6 +67,11 @@ class LogArchive:
     _head_due_s: float = -math.inf
     _copy_due_s: float = -math.inf
 
+    @property
+    def last_name(self) -> str:
+        """The name of the newest segment, or "" if there is none."""
+        return self._last_name
+
     def open(self) -> None:
         """Load the archive position of each shard from the files that are readable.
 
@@ -137,8 +142,7 @@ class LogArchive:
                     for group, position in sorted(self.positions.items())
                 ]
             )
-            compressed = zstandard.compress(segment.SerializeToString(), ZSTD_LEVEL)
-            sealed = seal(BackupFileKind.SEGMENT, compressed, has_splits=bool(self.origins))
+            sealed = encode_segment(segment)
             name = self._generate_segment_name(len(sealed), is_continuous=is_continuous)
             self.store.put(name, sealed)
             self._last_name = name
@@ -210,6 +214,12 @@ def read_head_file(store: BackupStore, name: str) -> dict[int, ArchivePosition]:
 def list_segment_names(store: BackupStore, cluster_id: str) -> list[str]:
     """Return the names of a cluster's log segments in the order in which they were archived."""
     return [name for name, _ in store.list(format_log_prefix(cluster_id))]
+
+
+def encode_segment(segment: pb.LogSegment) -> bytes:
+    compressed = zstandard.compress(segment.SerializeToString(), ZSTD_LEVEL)
+    has_splits = any(each.HasField("origin") for each in segment.shards)
+    return seal(BackupFileKind.SEGMENT, compressed, has_splits=has_splits)
 
 
 def read_segment(store: BackupStore, name: str) -> pb.LogSegment:

@@ -28,12 +28,14 @@ from mailraft.cluster.cli.output import (
 )
 from mailraft.cluster.cli.quantities import make_duration_parser, parse_mebibytes
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
+from mailraft.cluster.errors import SettingsError
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
     from mailraft.cluster.backup.format.manifest import BackupManifest
     from mailraft.cluster.backup.format.store import BackupStore
     from mailraft.cluster.backup.node_client import BackupNodeClient
+    from mailraft.cluster.backup.schedule import BackupSchedule
     from mailraft.cluster.backup.stream import ArchiveProgress
 
 app = typer.Typer(
@@ -53,6 +55,12 @@ RateOption = Annotated[
         help="Read at most this many MiB/s from each node; 0 uses the node's own limit.",
     ),
 ]
+WeeklyOption = Annotated[
+    int, typer.Option(min=0, help="Also keep one older backup for each of this many weeks.")
+]
+MonthlyOption = Annotated[
+    int, typer.Option(min=0, help="Also keep one older backup for each of this many months.")
+]
 
 
 @app.command()
@@ -67,7 +75,7 @@ async def create(
         bool,
         typer.Option(
             "--skip-lost-bodies",
-            help="Omit the cold bodies of missing or damaged packs that cannot be repaired.",
+            help="Omit the bodies that the cluster has lost, such as those of a missing pack.",
         ),
     ] = False,
     rate: RateOption = 0,
@@ -76,8 +84,8 @@ async def create(
 ) -> None:
     """Back up every shard while the cluster is online.
 
-    The backup is incremental: message bodies that are already in the previous backup are not read
-    again.
+    The backup is incremental: message bodies that are already in the previous backup are verified
+    in the store, and read from the cluster only if they are missing or damaged.
 
     Example: mailraft backup create --store /srv/backup
     """
@@ -116,6 +124,16 @@ async def stream(
     keep: Annotated[
         int, typer.Option(min=0, help="Keep this many backups and prune older ones; 0 keeps all.")
     ] = 0,
+    keep_weekly: WeeklyOption = 0,
+    keep_monthly: MonthlyOption = 0,
+    verify_rate: Annotated[
+        int,
+        typer.Option(
+            parser=parse_mebibytes,
+            metavar="MIB",
+            help="Read at most this many MiB/s from the store to verify it between backups.",
+        ),
+    ] = 4,
     for_: Annotated[
         float,
         typer.Option(
@@ -133,17 +151,23 @@ async def stream(
 
     The archive allows point-in-time recovery. Stop the command with Ctrl-C; the next run resumes
     where it stopped. It starts by taking a base backup, and takes another whenever the archived log
-    has a gap.
+    has a gap. It also verifies the store continuously, and repairs it from the cluster.
 
     Example: mailraft backup stream --store /srv/backup --keep 14
     """
     from mailraft.cluster.backup.node_client import BackupNodeClient
+    from mailraft.cluster.backup.schedule import BackupSchedule
     from mailraft.cluster.backup.stores.opening import open_backup_store
-    from mailraft.cluster.backup.stream import BackupSchedule, LogArchiver
+    from mailraft.cluster.backup.stream import LogArchiver
 
+    if (keep_weekly or keep_monthly) and not keep:
+        raise SettingsError("--keep-weekly and --keep-monthly need --keep, whose default keeps all")
+    if verify_rate < 1:
+        raise SettingsError("--verify-rate must be at least 1 MiB/s")
+    schedule = BackupSchedule(base_every * 3600, keep, keep_weekly, keep_monthly)
     if dry_run:
         cluster_id = (await session.operator.map()).cluster_id
-        await asyncio.to_thread(_print_stream_plan, session, cluster_id, store, key_file, keep)
+        await asyncio.to_thread(_print_stream_plan, session, cluster_id, store, key_file, schedule)
         return
     backup_store = await asyncio.to_thread(open_backup_store, store, key_file, create=True)
     fetch_map = session.operator.map
@@ -161,7 +185,8 @@ async def stream(
             lambda: _take_backup(session, nodes, backup_store, False, rate, is_log_archived=True),
             on_progress=lambda report: _print_archive_progress(session, report),
             on_backup=print_backup,
-            schedule=BackupSchedule(base_every * 3600, keep),
+            schedule=schedule,
+            verify_bytes_per_s=verify_rate << 20,
             bytes_per_s=rate << 20,
         )
         with contextlib.suppress(TimeoutError):
@@ -177,6 +202,12 @@ app.command()(inspection.verify)
 def prune(
     store: StoreOption,
     keep: Annotated[int, typer.Option(min=1, help="Number of most recent backups to keep.")],
+    keep_weekly: WeeklyOption = 0,
+    keep_monthly: MonthlyOption = 0,
+    drop_damaged: Annotated[
+        bool,
+        typer.Option("--drop-damaged", help="Read all backups, and remove the damaged ones too."),
+    ] = False,
     of: ClusterIdOption = "",
     force: Annotated[
         bool,
@@ -188,6 +219,8 @@ def prune(
 ) -> None:
     """Remove old backups, keeping all data that newer ones need.
 
+    The newest backup is read first, and nothing is removed if it is damaged.
+
     Example: mailraft backup prune --store /srv/backup --keep 14
     """
     from mailraft.cluster.backup.prune import prune as prune_backups
@@ -195,12 +228,50 @@ def prune(
 
     with report_errors(output):
         backup_store, cluster_id = open_store(store, of, key_file)
-        result = prune_backups(backup_store, cluster_id, keep, dry_run=dry_run, force=force)
+        result = prune_backups(
+            backup_store,
+            cluster_id,
+            keep,
+            weekly=keep_weekly,
+            monthly=keep_monthly,
+            drop_damaged=drop_damaged,
+            dry_run=dry_run,
+            force=force,
+        )
     line = (
         f"removed backups={len(result.backups)} chunks={result.chunks} segments={result.segments}"
     )
     line += f" freed={format_size(result.freed_bytes)} kept={result.kept}"
     print_result(output, line, {**asdict(result), "dry_run": dry_run}, dry=dry_run)
+
+
+@app.command("clear-alarms")
+@admin_command
+async def clear_alarms(session: CommandSession, dry_run: DryRunOption = False) -> None:
+    """Clear the backup alarms after the backup service has been removed.
+
+    The cluster then expects no backups until a backup service reports to it again.
+
+    Example: mailraft backup clear-alarms
+    """
+    from mailraft.cluster.backup.node_client import BackupNodeClient
+    from mailraft.internal.v1 import backup_status_pb2
+    from mailraft.v1 import cluster_pb2
+    from mailraft.wire import errors
+
+    cluster_map = await session.operator.map()
+    members = [each for each in cluster_map.nodes if each.state != cluster_pb2.NODE_STATE_REMOVED]
+    if not dry_run:
+        async with BackupNodeClient(cluster_map, session.connection.credentials) as nodes:
+            reached = await nodes.record_status(backup_status_pb2.BackupStatus())
+        if missed := [each.name for each in members if each.id not in reached]:
+            raise errors.UnavailableError(
+                f"the backup alarms were not cleared on {', '.join(missed)}; each node must be up "
+                "and run release 0.7.0 or later, and the certificate needs the role operator or "
+                "backup"
+            )
+    line = f"cleared the backup alarms on {len(members)} nodes"
+    session.print_result(line, {"nodes": len(members)}, dry=dry_run)
 
 
 # ---- helpers -------------------------------------------------------------------------------------
@@ -254,16 +325,27 @@ async def _take_backup(
 
 
 def _print_stream_plan(
-    session: CommandSession, cluster_id: str, location: str, key_file: Path | None, keep: int
+    session: CommandSession,
+    cluster_id: str,
+    location: str,
+    key_file: Path | None,
+    schedule: BackupSchedule,
 ) -> None:
     from mailraft.cluster.backup.format.manifest import list_intact_backups
+    from mailraft.cluster.backup.retention import select_long_term
     from mailraft.cluster.backup.stores.opening import open_for_dry_run
 
     store = open_for_dry_run(location, key_file)
     manifests, damaged = list_intact_backups(store, cluster_id) if store is not None else ([], [])
     ids = [each.id for each in manifests]
     # Pruning follows a new backup, which counts as one of those that are kept.
-    pruned = ids[: max(0, len(ids) + 1 - keep)] if keep and not damaged else []
+    pruned = []
+    if manifests and schedule.keep and not damaged:
+        older = manifests[: max(0, len(ids) + 1 - schedule.keep)]
+        long_term = select_long_term(
+            older, manifests[-1].began_ms, weekly=schedule.weekly, monthly=schedule.monthly
+        )
+        pruned = [each.id for each in older if each.id not in long_term]
     start = f"continue after backup {ids[-1]}" if ids else "take a base backup"
     line = f"{start}, and archive the log in {location}"
     if pruned:

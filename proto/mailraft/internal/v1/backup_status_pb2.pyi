@@ -69,15 +69,15 @@ class ShardBackupStatus(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     HAS_OPEN_GAP_FIELD_NUMBER: _builtins.int
-    CLOSED_GAPS_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     IS_DAMAGED_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     lag_ms: _builtins.int
     """The writes of this period before the report may be missing from the archive."""
     has_open_gap: _builtins.bool
     """The current state cannot be restored until a base backup succeeds."""
-    closed_gaps: _builtins.int
-    """The number of gaps in the retained log that a base backup has ended."""
+    gaps: _builtins.int
+    """The number of gaps in the retained log, including those that a base backup has ended."""
     is_damaged: _builtins.bool
     """A restore of the shard may need one of the damaged files."""
     def __init__(
@@ -86,12 +86,12 @@ class ShardBackupStatus(_message.Message):
         group: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
         has_open_gap: _builtins.bool = ...,
-        closed_gaps: _builtins.int = ...,
+        gaps: _builtins.int = ...,
         is_damaged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_gaps", b"closed_gaps", "group", b"group", "has_open_gap", b"has_open_gap", "is_damaged", b"is_damaged", "lag_ms", b"lag_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "group", b"group", "has_open_gap", b"has_open_gap", "is_damaged", b"is_damaged", "lag_ms", b"lag_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

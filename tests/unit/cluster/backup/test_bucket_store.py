@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from backed_up_shard import CLUSTER, GROUP, BackedUpShard, ShardNodes, take_backup
-from mailraft.cluster.backup import stream
 from mailraft.cluster.backup.concurrency import call_store
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.archive import LogArchive, parse_segment_time_ms
@@ -148,6 +147,8 @@ def test_each_safety_rule_is_needed(
 ) -> None:
     """The races above lose chunks if any one rule of stores/bucket.py is removed."""
     monkeypatch.setattr(BucketStore, attribute, mutant)
+    # A deletion may take effect only after the backup has verified the chunks of its parent.
+    monkeypatch.setattr("mailraft.cluster.backup.create.find_damage", lambda *_: "")
     assert any(missing for _, _, missing in run_race(race, shard, monkeypatch))
 
 
@@ -184,7 +185,8 @@ async def test_the_stream_retries_a_prune_that_finds_the_store_locked(
     shard: BackedUpShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log is archived in the meantime."""
-    monkeypatch.setattr(stream, "PRUNE_RETRY_S", 0)
+    monkeypatch.setattr("mailraft.cluster.backup.schedule.PRUNE_RETRY_S", 0)
+    monkeypatch.setattr("mailraft.cluster.backup.schedule.PRUNE_RETRY_FACTOR", 0)
     objects: Objects = {}
     nodes, store = ShardNodes(shard), connect(objects)
     await create(nodes, store)

@@ -1,0 +1,305 @@
+"""Tests that backups, prunes and the backup service never rely on a lost file, and repair it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from backed_up_shard import CLUSTER, GROUP, BackedUpShard, ShardNodes
+from mailraft.cluster.backup import repair, scrub, stream
+from mailraft.cluster.backup.create import create
+from mailraft.cluster.backup.format.archive import list_segment_names, read_head
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.manifest import BackupManifest, list_backups
+from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupStore, DirectoryStore
+from mailraft.cluster.backup.ownership import StoreSharedError
+from mailraft.cluster.backup.prune import prune
+from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
+from mailraft.cluster.backup.schedule import BackupSchedule
+from mailraft.cluster.backup.stores.bucket import BucketStore
+from mailraft.cluster.backup.stores.key_file import create_key_file
+from mailraft.cluster.backup.stores.opening import open_backup_store
+from mailraft.cluster.backup.verify import verify
+from mailraft.node.common.interfaces import CompactLog, Configuration, LogBase
+from mailraft.wire import errors
+from memory_bucket import MemoryBucket
+from three_nodes import wait_until
+
+each_damage = pytest.mark.parametrize("how", ["remove", "corrupt"])
+
+
+class Site:
+    """A shard with a backup store and a backup service."""
+
+    def __init__(self, shard: BackedUpShard, store: BackupStore) -> None:
+        self.shard = shard
+        self.store = store
+        self.nodes = ShardNodes(shard)
+        self.reasons: list[str] = []
+
+    def deliver(self) -> None:
+        self.shard.deliver("alice", b"Subject: %d\r\n\r\n" % self.shard.index)
+
+    def compact(self) -> None:
+        base = LogBase(self.shard.index, 1, Configuration(1, (1 << 32,)))
+        self.shard.engine.write([CompactLog(GROUP, base)])
+
+    def damage(self, name: str, how: str = "corrupt") -> None:
+        data = self.store.get(name)
+        if how == "remove":
+            self.store.delete(name)
+        else:
+            self.store.put(name, data[:-1] + bytes([data[-1] ^ 1]))
+
+    async def back_up(self) -> BackupManifest:
+        return await create(self.nodes, self.store)
+
+    async def add_backups(self, count: int) -> list[BackupManifest]:
+        for _ in range(count):
+            self.deliver()
+            await self.back_up()
+        return list_backups(self.store)
+
+    async def start(self, deliveries: int = 0, **options: object) -> stream.LogArchiver:
+        """Start the service, and archive each delivery in a segment of its own."""
+        self.service = stream.LogArchiver(
+            self.nodes,
+            self.store,
+            self.back_up,
+            on_backup=lambda _, reason: self.reasons.append(reason),
+            segment_s=0,
+            poll_s=0.01,
+            **options,
+        )
+        await self.service.begin()
+        for _ in range(deliveries):
+            self.deliver()
+            await self.service.step()
+        self.reasons.clear()
+        return self.service
+
+    async def scrub(self) -> None:
+        for _ in range(5):
+            await self.service.verify_step()
+
+    def list_archived(self, base: BackupManifest) -> list[int]:
+        return [each.index for each in LogAfterBackup(self.store, base, GROUP)]
+
+
+@pytest.fixture(params=[pytest.param("directory", marks=pytest.mark.slow), "bucket"])
+async def site(request, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    """Yield a site with one message, whose scrub does not pause between passes."""
+    monkeypatch.setattr(repair, "PAUSE_S_MAX", 0)
+    store = BucketStore(MemoryBucket({}))
+    if request.param == "directory":
+        store = DirectoryStore(tmp_path / "store", create=True)
+    with closing(BackedUpShard(tmp_path / "shard")) as shard:
+        shard.create("alice")
+        site = Site(shard, store)
+        site.deliver()
+        yield site
+
+
+@each_damage
+@pytest.mark.parametrize("position", range(4))
+async def test_a_backup_rewrites_a_lost_chunk(site: Site, how: str, position: int) -> None:
+    """Only that chunk is written, under its old name, which repairs the older backups too."""
+    newest = (await site.add_backups(3))[-1]
+    name = list(newest.chunks())[position].name
+    original = site.store.get(name)
+    site.damage(name, how)
+    manifest = await site.back_up()
+    assert manifest.shards == newest.shards
+    assert site.store.get(name) == original
+    assert manifest.new_bytes == len(original)
+
+
+async def test_a_backup_needs_every_new_body(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A body that the node has lost is omitted only on request."""
+    monkeypatch.setattr("mailraft.cluster.backup.create.RETRY_DELAY_S", 0)
+    lost_index = site.shard.index
+    site.deliver()
+    snapshot = site.shard.engine.snapshot
+    monkeypatch.setattr(
+        site.shard.engine, "snapshot", lambda group, **_: snapshot(group, bodies_above=lost_index)
+    )
+    with pytest.raises(errors.DataLossError, match="lacks 1 bodies"):
+        await site.back_up()
+    assert not list_backups(site.store)
+    await create(site.nodes, site.store, skip_lost=True)
+
+
+async def test_a_backup_of_an_earlier_state_is_refused(site: Site) -> None:
+    """A prune would remove such a backup first, although it has the cluster's current mail."""
+    manifest = await site.back_up()
+    ahead = replace(manifest, shards=(replace(manifest.shards[0], index=1000),))
+    site.store.put(ahead.name, ahead.encode())
+    with pytest.raises(StoreSharedError, match="older than the backup"):
+        await site.back_up()
+
+
+async def test_a_backup_replaces_the_marker_and_the_head(site: Site, tmp_path: Path) -> None:
+    """Neither file contains mail, so their damage does not stop backups."""
+    directory = tmp_path / "encrypted"
+    create_key_file(tmp_path / "key")
+    site.store = open_backup_store(str(directory), tmp_path / "key", create=True)
+    await site.start(1)
+    for name in (ENCRYPTION_MARKER, f"clusters/{CLUSTER}/head"):
+        (directory / name).write_bytes(b"")
+    site.store = open_backup_store(str(directory), tmp_path / "key", create=True)
+    await site.back_up()
+    assert site.store.has_current_key(ENCRYPTION_MARKER)
+    assert read_head(site.store, CLUSTER)[GROUP].index == site.shard.index
+
+
+@each_damage
+async def test_a_prune_reads_the_newest_backup(site: Site, how: str) -> None:
+    """The older backup is the last one that can be restored, so no option removes it."""
+    _, newest = await site.add_backups(2)
+    site.damage(newest.shards[0].body_chunks[-1].name, how)
+    before = list(site.store.list(""))
+    for options in ({}, {"drop_damaged": True, "force": True}, {"verified_id": newest.id}):
+        with pytest.raises(DamagedBackupError, match="newest backup"):
+            prune(site.store, CLUSTER, 1, **options)
+    assert list(site.store.list("")) == before
+
+
+async def test_damaged_backups_are_given_up_on_request(site: Site) -> None:
+    """A damaged manifest blocks the prune, also after a restart, until the operator drops it."""
+    first, second, third, fourth = await site.add_backups(4)
+    site.damage(second.name)
+    site.damage(third.shards[0].state[0].name)
+    service = await site.start(1, schedule=BackupSchedule(keep=2))
+    await site.scrub()
+    status = service.build_status()
+    assert second.id in status.prune_problem
+    assert status.damaged_files == 2
+    assert status.shards[0].is_damaged
+    assert not status.shards[0].has_open_gap
+    prune(site.store, CLUSTER, 2, drop_damaged=True)
+    assert list_backups(site.store) == [first, fourth]
+    await site.scrub()
+    assert not service.build_status().shards[0].is_damaged
+
+
+@each_damage
+@pytest.mark.parametrize("position", range(4))
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_lost_segment_is_rewritten(
+    site: Site, how: str, position: int, restarts: bool
+) -> None:
+    """While the nodes have the entries, every time stays restorable without a new backup."""
+    await site.start(3)
+    site.damage(list_segment_names(site.store, CLUSTER)[position], how)
+    if restarts:
+        await site.start(1)
+    await site.scrub()
+    await site.service.step()
+    [base] = list_backups(site.store)
+    assert site.list_archived(base)[-1] == site.shard.index
+    assert verify(site.store, CLUSTER).problems == []
+    assert not site.service.build_status().damaged_files
+
+
+@each_damage
+async def test_a_backup_follows_a_segment_that_cannot_be_rewritten(site: Site, how: str) -> None:
+    """The gap is reported until that backup, and the lost file until it is pruned."""
+    service = await site.start(3)
+    site.compact()
+    site.damage(list_segment_names(site.store, CLUSTER)[2], how)
+    await site.scrub()
+    assert service.build_status().shards[0].has_open_gap
+    for _ in range(2):
+        await service.step()
+        await site.scrub()
+    assert site.reasons == [stream.DAMAGED]
+    [shard] = service.build_status().shards
+    assert (shard.has_open_gap, shard.gaps, shard.is_damaged) == (False, 1, True)
+    prune(site.store, CLUSTER, 1)
+    await site.scrub()
+    [shard] = service.build_status().shards
+    assert (shard.gaps, shard.is_damaged) == (0, False)
+
+
+@each_damage
+async def test_the_service_repairs_chunks_and_manifests(site: Site, how: str) -> None:
+    """Afterwards, the whole store is intact."""
+    service = await site.start(1)
+    await site.scrub()
+    [base] = list_backups(site.store)
+    for name in (base.name, f"clusters/{CLUSTER}/catalog", base.shards[0].body_chunks[0].name):
+        original = site.store.get(name)
+        site.damage(name, how)
+        await site.scrub()
+        await service.step()
+        assert site.store.get(name) == original
+    await site.scrub()
+    assert site.reasons == [stream.DAMAGED]
+    assert not service.build_status().damaged_files
+
+
+async def test_the_scrub_is_bounded_and_resumes(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each step reads one second's worth of files, and a restart continues with the next file."""
+    await site.add_backups(2)
+    names = [name for name, _ in site.store.list("chunks/")]
+    read = []
+    monkeypatch.setattr(scrub, "find_damage", lambda _store, _kind, chunk: read.append(chunk.name))
+    for count in range(1, len(names) + 1):
+        service = await site.start(verify_bytes_per_s=scrub.FILE_BYTES_MIN)
+        start_s = time.monotonic()
+        await service.verify_step()
+        assert read == names[:count]
+        assert service._repair.due_s >= start_s + 1
+
+
+async def test_the_log_is_archived_during_a_base_backup(site: Site) -> None:
+    """This includes the shard whose gap the backup ends, so that no second gap follows."""
+    service = await site.start()
+    is_read = asyncio.Event()
+    may_finish = asyncio.Event()
+
+    async def back_up_slowly() -> BackupManifest:
+        manifest = await site.back_up()
+        is_read.set()
+        await may_finish.wait()
+        return manifest
+
+    service.take_backup = back_up_slowly
+    site.deliver()
+    site.compact()
+    task = asyncio.create_task(service.run())
+    try:
+        await wait_until(is_read.is_set)
+        site.deliver()
+        await wait_until(lambda: read_head(site.store, CLUSTER)[GROUP].index == site.shard.index)
+        assert service.build_status().shards[0].has_open_gap
+        site.compact()
+        may_finish.set()
+        await wait_until(lambda: site.reasons == [stream.GAP])
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+    assert site.list_archived(list_backups(site.store)[-1]) == [site.shard.index]
+    assert not site.nodes.status.shards[0].has_open_gap
+
+
+async def test_an_open_gap_outlasts_a_restart(site: Site) -> None:
+    """The archive has skipped the gap, so only the store shows that a backup is still needed."""
+    service = await site.start()
+    site.deliver()
+    site.compact()
+    with site.store.lock():
+        await service.step()
+    assert "another backup" in service.build_status().backup_problem
+    service = await site.start()
+    await service.verify_step()
+    await service.step()
+    assert list_backups(site.store)[-1].shards[0].index == site.shard.index
