@@ -163,6 +163,41 @@ groups:
         annotations:
           summary: "the backup service has not read the Raft logs for {{ $value | humanizeDuration }}"
 
+      - alert: MailraftBackupShardBehind
+        expr: min by (shard) (mailraft_backup_lag_seconds) > 120
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the archive of shard {{ $labels.shard }} is {{ $value | humanizeDuration }} behind"
+
+      - alert: MailraftBackupGap
+        expr: max by (shard) (mailraft_backup_gap_open > 0 or delta(mailraft_backup_gaps[1h]) > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the archive of shard {{ $labels.shard }} has a gap"
+
+      - alert: MailraftBackupDamaged
+        expr: max by (shard) (mailraft_backup_damaged) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "backup files of shard {{ $labels.shard }} are missing or damaged"
+
+      - alert: MailraftBackupFailing
+        expr: max by (shard) (mailraft_backup_failing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the base backup of shard {{ $labels.shard }} fails"
+
+      - alert: MailraftBackupPruneBlocked
+        expr: max by (shard) (mailraft_backup_prune_blocked) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backups of shard {{ $labels.shard }} cannot be pruned"
+
   - name: mailraft-certificates
     rules:
       - alert: MailraftCertificateExpiring

@@ -37,6 +37,46 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: "the backup service has not read the Raft logs for 35m 0s"}
 
+  - name: the backups of one of two shards have every problem
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_backup_lag_seconds{instance="n1",shard="1"}', values: "600x10"}
+      - {series: 'mailraft_backup_lag_seconds{instance="n1",shard="2"}', values: "0x10"}
+      - {series: 'mailraft_backup_gaps{instance="n1",shard="1"}', values: "0 1x9"}
+      - {series: 'mailraft_backup_gaps{instance="n1",shard="2"}', values: "0x10"}
+      - {series: 'mailraft_backup_damaged{instance="n1",shard="1"}', values: "1x10"}
+      - {series: 'mailraft_backup_damaged{instance="n1",shard="2"}', values: "0x10"}
+      - {series: 'mailraft_backup_failing{instance="n1",shard="1"}', values: "1x10"}
+      - {series: 'mailraft_backup_failing{instance="n1",shard="2"}', values: "0x10"}
+      - {series: 'mailraft_backup_prune_blocked{instance="n1",shard="1"}', values: "1x10"}
+      - {series: 'mailraft_backup_prune_blocked{instance="n1",shard="2"}', values: "0x10"}
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: MailraftBackupShardBehind
+        exp_alerts:
+          - exp_labels: {shard: "1", severity: warning}
+            exp_annotations: {summary: "the archive of shard 1 is 10m 0s behind"}
+      - eval_time: 9m
+        alertname: MailraftBackupGap
+        exp_alerts:
+          - exp_labels: {shard: "1", severity: warning}
+            exp_annotations: {summary: "the archive of shard 1 has a gap"}
+      - eval_time: 9m
+        alertname: MailraftBackupDamaged
+        exp_alerts:
+          - exp_labels: {shard: "1", severity: warning}
+            exp_annotations: {summary: "backup files of shard 1 are missing or damaged"}
+      - eval_time: 9m
+        alertname: MailraftBackupFailing
+        exp_alerts:
+          - exp_labels: {shard: "1", severity: warning}
+            exp_annotations: {summary: "the base backup of shard 1 fails"}
+      - eval_time: 9m
+        alertname: MailraftBackupPruneBlocked
+        exp_alerts:
+          - exp_labels: {shard: "1", severity: warning}
+            exp_annotations: {summary: "the backups of shard 1 cannot be pruned"}
+
   - name: a cluster has no backup service
     interval: 1m
     input_series:
