@@ -9,8 +9,8 @@ from dataclasses import replace
 from tests.sim.control_groups import SimGroup
 from tests.sim.control_world import STEP_S, ControlWorld
 from tests.sim.watch import PropertyError
+from tests.support.dict_view import DictView
 
-from dict_view import DictView
 from mailraft.cluster.control import splits, trends
 from mailraft.cluster.control.observed import ChangeSplitAction
 from mailraft.internal.v1 import command_pb2, control_pb2, meta_pb2, split_pb2

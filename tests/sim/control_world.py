@@ -13,8 +13,8 @@ from random import Random
 
 from tests.sim.control_groups import ControlNode, SimGroup
 from tests.sim.watch import PropertyError
+from tests.support.dict_view import DictView
 
-from dict_view import DictView
 from mailraft.cluster.control.controller import build_command
 from mailraft.cluster.control.meta import settings, state
 from mailraft.cluster.control.meta.machine import MetaStateMachine

@@ -275,6 +275,7 @@ class SimulatedCluster:
             if number in self.nodes:
                 self.nodes[number].hosting.apply_map(lambda _group: True)
                 self.nodes[number].commit = 0
+                _admit_as_voter(self.nodes[number])
             else:
                 self._add(number)
             self.replicate_to(self.nodes[number])
@@ -289,12 +290,19 @@ class SimulatedCluster:
                 base = LogBase(index, term, self.configuration)
                 each.store.write([CompactLog(GROUP, base)])
 
+    def reserve_number(self) -> int:
+        """Return a number for a node that may join later."""
+        self._last_number += 1
+        return self._last_number
+
+    def get_directory(self, number: int) -> Path:
+        return self._directory / f"{self.id}-n{number}"
+
     def _add(self, number: int) -> None:
         self._last_number = number
-        node = self.nodes[number] = self.node_class(
-            self, number, self._directory / f"{self.id}-n{number}"
-        )
+        node = self.nodes[number] = self.node_class(self, number, self.get_directory(number))
         node.start()
+        _admit_as_voter(node)
 
     def _is_participating(self, node: SimulatedNode) -> bool:
         return node.number not in self.unreachable and node.is_voting
@@ -376,7 +384,7 @@ class SimulatedCluster:
         """Leave the command unchanged, because no cluster settings apply in the simulation."""
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
-        """Admit every command, because the simulated disks never fill up."""
+        """Admit every command, because the disk of the leader never fills up."""
 
     def map(self) -> cluster_pb2.ClusterMap:
         """Return the cluster map that the meta group would maintain."""
@@ -400,6 +408,12 @@ class SimulatedCluster:
             shard.leader.node_id = self.leader.number
             shard.leader.replica_id = self.leader.replica.replica
         return cluster_map
+
+
+def _admit_as_voter(node: SimulatedNode) -> None:
+    """Let a new replica vote, because the simulation has neither learners nor a bootstrap."""
+    node.store.write([EndRejoin(GROUP)])
+    node.store.flush()
 
 
 def _needs_snapshot(leader: SimulatedNode, node: SimulatedNode) -> bool:

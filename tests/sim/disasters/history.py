@@ -64,6 +64,7 @@ class ViolationKind(enum.StrEnum):
     UNREADABLE = "a node cannot read a body that it should be able to read"
     UNSAFE_DELETION = "a pack was deleted before its grace period ended, or despite a fence"
     NOT_CONVERGED = "the bucket does not come to hold exactly the old mail that still exists"
+    DISK_FILLED = "a copy that the controller started has filled a disk"
     UNEXPECTED_ERROR = "an operation that must succeed raised an error"
 
 
@@ -114,6 +115,7 @@ class HistoryCounts:
     witness_recoveries: int = 0  # forced recoveries that used the entries of a witness
     destroyed: bool = False  # the history ended because no full replica remained
     events: Counter[str] = field(default_factory=Counter)
+    disks: Counter[str] = field(default_factory=Counter)  # the copies to small disks
     cold: Counter[str] = field(default_factory=Counter)  # the faults and work of cold storage
 
 

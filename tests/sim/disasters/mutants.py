@@ -20,9 +20,11 @@ from mailraft.accounts.copy.reconciler import Reconciler
 from mailraft.cluster.backup import create, stream, verify
 from mailraft.cluster.backup.format import archive, manifest
 from mailraft.cluster.backup.restoring import archived_log, restore
+from mailraft.cluster.control.disk_budget import DiskBudget
 from mailraft.node.consensus import forcing
 from mailraft.node.mailstore import renumber
 from mailraft.node.repair.copies import KeptCopies, SurveyResult
+from mailraft.node.runtime.copy_space import CopySpace
 from mailraft.node.runtime.hosting import ReplicaManager
 
 Patches = Callable[[], AbstractContextManager[None]]
@@ -213,6 +215,18 @@ MUTANTS = (
         discard_new_data,
         ViolationKind.REPEATED_RESTORE,
         ("backup", "restore cluster"),
+    ),
+    DisasterMutant(
+        "the controller has no disk budget",
+        lambda: mock.patch.object(DiskBudget, "find_shortage", return_value=None),
+        ViolationKind.DISK_FILLED,
+        ("small disks",),
+    ),
+    DisasterMutant(
+        "a node accepts a copy that is larger than its estimate",
+        lambda: mock.patch.object(CopySpace, "admit"),
+        ViolationKind.DISK_FILLED,
+        ("small disks",),
     ),
 )
 

@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
 
-from tests.sim.disasters import cold_steps, steps, witness_steps
+from tests.sim.disasters import cold_steps, disk_steps, steps, witness_steps
 from tests.sim.disasters.histories import HistoryOutcome, draw_plan, run
 from tests.sim.disasters.history import ViolationKind
 from tests.sim.disasters.shrink import shrink
 from tests.support import native_comparison
 
 CHUNK = 10
-EVENTS = (*steps.EVENTS, *witness_steps.EVENTS, *cold_steps.EVENTS)
+EVENTS = (*steps.EVENTS, *disk_steps.EVENTS, *witness_steps.EVENTS, *cold_steps.EVENTS)
 
 
 @dataclass(slots=True)
@@ -34,6 +34,7 @@ class RunTotals:
     witness_recoveries: int = 0
     destroyed: int = 0
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter)
+    disks: Counter[str] = field(default_factory=Counter)
     cold: Counter[str] = field(default_factory=Counter)
     # the failing seeds for each kind of violation
     faults: dict[ViolationKind, list[int]] = field(default_factory=dict)
@@ -45,6 +46,7 @@ class RunTotals:
         self.allowed_losses += counts.allowed_losses
         self.witness_recoveries += counts.witness_recoveries
         self.destroyed += counts.destroyed
+        self.disks.update(counts.disks)
         self.cold.update(counts.cold)
         self.pairs.update(combinations([name for name in EVENTS if counts.events[name]], 2))
         if fault is not None:
@@ -106,7 +108,7 @@ def main(argv: list[str]) -> int:
         for failed in pool.map(shrink, first.values()):
             print(format_failure(failed), end="\n\n")
     print("number of histories that contained each pair of events:")
-    names = [*steps.EVENTS]
+    names = [*steps.EVENTS, *disk_steps.EVENTS]
     names += witness_steps.EVENTS if options.witness else ()
     names += cold_steps.EVENTS if options.bucket else ()
     print("\n".join(format_pair_table(totals.pairs, names)))
@@ -117,6 +119,10 @@ def main(argv: list[str]) -> int:
         )
     for name, count in sorted(totals.cold.items()):
         print(f"{count:9,} {name}")
+    for name, count in sorted(totals.disks.items()):
+        print(f"{count:9,} {name}")
+    filled = len(totals.faults.get(ViolationKind.DISK_FILLED, ()))
+    print(f"{filled:9,} nodes filled by the controller")
     for kind, seeds in totals.faults.items():
         print(f"{len(seeds)} times {kind}: seeds {', '.join(map(str, seeds[:10]))}")
     print(
