@@ -20,6 +20,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from mailraft.internal.v1 import (
     audit_service_pb2_grpc,
     backup_service_pb2_grpc,
+    clock_pb2_grpc,
     cold_storage_service_pb2_grpc,
     command_pb2,
     control_pb2_grpc,
@@ -42,6 +43,7 @@ from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.packs import PackService
 from mailraft.node.admin.readiness import check_readiness
 from mailraft.node.admin.search_index import SearchIndexService
+from mailraft.node.admin.shard_clocks import ShardClockKeeper
 from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.admin.voting import VotingMonitor
 from mailraft.node.cold.access import ColdAccess, ColdOptions
@@ -280,6 +282,16 @@ class NodeServer:
         )
         self._hosting.on_split_changed = splitter.wake
         return splitter
+
+    @cached_property
+    def shard_clocks(self) -> ShardClockKeeper:
+        """The keeper of the clocks of the groups that this node leads."""
+        return ShardClockKeeper(
+            self._runtime.replicas.values,
+            self._clocks,
+            now_s=self.now_s,
+            feature_level=lambda: self.cluster.feature_level,
+        )
 
     @cached_property
     def name_pointers(self) -> NamePointers:
@@ -625,6 +637,7 @@ class NodeServer:
             runtime,
             lag=self._lag,
             clocks=self._clocks,
+            shard_clocks=self.shard_clocks,
             space=self._space,
             digests=self.digest_exchange,
             repairs=self._repairs,
@@ -657,6 +670,7 @@ class NodeServer:
             view, self._hot_spots, options.credentials, options.data_dir, options.account_key
         )
         peer_service_pb2_grpc.add_PeerServiceServicer_to_server(peers, server)
+        clock_pb2_grpc.add_ClockServiceServicer_to_server(self.shard_clocks, server)
         control_pb2_grpc.add_ControlServiceServicer_to_server(control, server)
         audit_service_pb2_grpc.add_AuditServiceServicer_to_server(audit, server)
         backup_service_pb2_grpc.add_BackupServiceServicer_to_server(
@@ -798,6 +812,7 @@ class NodeServer:
                 command.update_mailbox.record_role_change = True
 
     def admit(self, replica: Replica, command: command_pb2.Command) -> None:
+        self.shard_clocks.observe_request(command)
         check_witness_space(self._runtime.host, replica.group, command)
         members = self._runtime.host.configuration(replica.group)
         self._space.admit(command, members.voters if members is not None else ())

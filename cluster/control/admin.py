@@ -236,7 +236,9 @@ class AdminHandlers:
         """Propose a command to the meta group, or only preview its result if `validate_only` is
         set.
         """
-        command.request_id = request.request_id  # type: ignore[attr-defined]  # in every request
+        # Enabling a level is idempotent, and must work while a wrong clock rejects all request IDs.
+        if not command.HasField("enable_level"):
+            command.request_id = request.request_id  # type: ignore[attr-defined]  # in each request
         command.fingerprint = compute_fingerprint(request)
         command.if_epoch = command.if_epoch or getattr(request, "if_epoch", 0)
         if request.validate_only:  # type: ignore[attr-defined]

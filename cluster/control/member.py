@@ -92,6 +92,7 @@ class ClusterMember:
         for task in follower.declare_tasks(meta, node.timer):
             node.start_task(task)
         node.start_task(controller.declare_task())
+        node.start_task(node.shard_clocks.declare_task())
         node.start_task(node.name_pointers.declare_task())
         guard = SecondClusterGuard(
             self._options.data_dir, maps, follower, node.unknown_callers, node.list_sole_groups

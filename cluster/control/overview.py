@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
 from mailraft.cluster.control import voters
+from mailraft.cluster.control.clock_alarms import iter_clock_alarms
 from mailraft.cluster.control.disk_alarms import iter_space_alarms
 from mailraft.cluster.control.moves import is_caught_up
 from mailraft.cluster.control.node_jobs import META_REPLICATION
@@ -169,6 +170,7 @@ def _iter_alarms(
         "have too few live replicas",
     )
     yield from iter_space_alarms(observed)
+    yield from iter_clock_alarms(observed)
     differing = {
         (each.group, replica)
         for report in observed.reports.values()

@@ -15,6 +15,7 @@ from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
 from mailraft.node.admin.cold_storage import ColdState
 from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.replica_sizes import estimate_replica_sizes, measure_live_bytes
+from mailraft.node.admin.shard_clocks import ShardClockKeeper
 from mailraft.node.admin.sizes import ShardSizes
 from mailraft.node.admin.voting import VotingMonitor
 from mailraft.node.admin.write_rates import WriteRates
@@ -47,6 +48,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         *,
         lag: LoopLag,
         clocks: PeerClocks,
+        shard_clocks: ShardClockKeeper,
         space: DiskSpace,
         digests: DigestExchange,
         repairs: RepairManager,
@@ -58,6 +60,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         disk_device: int,
         last_backup: LastBackupTime,
     ) -> None:
+        self._shard_clocks = shard_clocks
         self._view, self._runtime = view, runtime
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._lag, self._clocks, self._space, self._digests = lag, clocks, space, digests
@@ -96,6 +99,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             disk_live_bytes=measure_live_bytes(self._store),
             disk_device=self._disk_device,
             disk_reclaiming=self._store.has_retired or bool(self._store.list_dropped()),
+            clocks=self._shard_clocks.build_report(),
             clock_ahead_ms=self._clocks.skew_ms(),
             loop_lag_ms=self._lag.worst_ms,
             flush_ms=self._runtime.flush_ms,

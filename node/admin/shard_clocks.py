@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from collections.abc import Callable, Iterable
@@ -11,7 +10,7 @@ from typing import Any
 import grpc
 
 from mailraft.internal.v1 import clock_pb2, clock_pb2_grpc, command_pb2, meta_pb2
-from mailraft.node.common.background import BackgroundTask, OnFailure, measure_cpu
+from mailraft.node.common.background import BackgroundTask, OnFailure, gather_measured
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.clock import adjust, jumps
@@ -60,7 +59,7 @@ class ShardClockKeeper(clock_pb2_grpc.ClockServiceServicer):
         except (errors.NoLeaderError, errors.FeatureNotEnabledError):
             return False
         due = [each for each in self._list_led() if adjust.plan(each.view, now_ms) is not None]
-        return any(await asyncio.gather(*(measure_cpu(self._try_adjust(each)) for each in due)))
+        return any(await gather_measured([self._try_adjust(each) for each in due]))
 
     def observe_request(self, command: command_pb2.Command) -> None:
         """Remember a client's command if the time of its request ID will get it rejected."""
