@@ -176,6 +176,9 @@ class Backend(Protocol):
     def read_layout(self, family: str) -> FileLayout:
         """Return the current files of a column family."""
 
+    def measure_wal_bytes(self) -> int:
+        """Return the size of the write-ahead log. The call lists the directory."""
+
     def shares_files(self) -> bool:
         """Return whether a checkpoint links to the files, so that rewriting them frees nothing."""
 

@@ -17,6 +17,7 @@ from mailraft.node.engine.errors import DiskError, NoSpaceError
 from mailraft.node.engine.file_layout import LAST_KEY
 
 _MEMTABLE_BYTES = "rocksdb.cur-size-all-mem-tables"
+WAL_MIN_BYTES = 1024 * 1024  # A smaller write-ahead log is not worth new tables.
 
 
 class StoreEraser:
@@ -38,7 +39,8 @@ class StoreEraser:
             )
         match record.stage:
             case ErasureRecord.STAGE_MEMTABLES:
-                self._flush_memtables()
+                self._check_space(self._measure_memtable_bytes())
+                self._backend.flush_memtables()
                 record.next_key = b""
                 record.stage = ErasureRecord.STAGE_BODY_TABLES
             case ErasureRecord.STAGE_BODY_TABLES:
@@ -58,10 +60,19 @@ class StoreEraser:
             case _:  # A later release wrote the record, so the pass begins again.
                 record.stage = ErasureRecord.STAGE_MEMTABLES
 
-    def _flush_memtables(self) -> None:
+    def trim_wal(self) -> None:
+        """Flush the memtables if the write-ahead log exceeds a quarter of the free space.
+
+        That log holds a second copy of recent mail. A restart also needs space to replay it.
+        """
+        free_bytes = self._backend.usage().free_bytes
+        is_large = self._backend.measure_wal_bytes() > max(WAL_MIN_BYTES, free_bytes // 4)
+        if is_large and self._measure_memtable_bytes() < free_bytes * 3 // 4:
+            self._backend.flush_memtables()
+
+    def _measure_memtable_bytes(self) -> int:
         sizes = self._backend.statistics([_MEMTABLE_BYTES])[_MEMTABLE_BYTES]
-        self._check_space(sum(sizes[each] for each in keys.COLUMN_FAMILIES))
-        self._backend.flush_memtables()
+        return sum(sizes[each] for each in keys.COLUMN_FAMILIES)
 
     def _rewrite_next_tables(self, family: str, record: ErasureRecord) -> bool:
         """Rewrite the next key range, and return whether it was the last one."""

@@ -379,6 +379,9 @@ class RocksBackend:
             raise DiskError("RocksDB does not describe its files")
         return parse_layout(description)
 
+    def measure_wal_bytes(self) -> int:
+        return sum(each.st_size for each in map(_stat_or_none, self._path.glob("*.log")) if each)
+
     def shares_files(self) -> bool:
         statuses = map(_stat_or_none, self._path.iterdir())
         return any(each.st_nlink > 1 and S_ISREG(each.st_mode) for each in statuses if each)

@@ -35,6 +35,7 @@ ACCOUNTS_PER_S = (
 SLICE_S = 0.003
 # A file is replaced when it lacks this many messages or changes, or any change and is this old.
 BEHIND_MAX, AGE_MAX_S = 10_000, 86_400.0
+RESCAN_S = 3_600.0  # The files of an idle shard grow old too, and may describe deleted mail.
 _SCANNED_ACCOUNTS = 100
 
 
@@ -54,6 +55,7 @@ class TableSaver:
         self._replicas, self._is_disk_full = replicas, is_disk_full
         # The applied index at which each shard was last scanned, and its large accounts.
         self._scanned: dict[GroupId, tuple[int, list[bytes]]] = {}
+        self._rescanned_s = time.monotonic()
 
     def declare_task(self) -> BackgroundTask:
         return BackgroundTask(
@@ -70,6 +72,9 @@ class TableSaver:
 
     async def run_round(self) -> None:
         """Save the outdated tables of the shards that have changed, and delete obsolete files."""
+        if time.monotonic() - self._rescanned_s >= RESCAN_S:
+            self._rescanned_s = time.monotonic()
+            self._scanned = {}
         scanned = {}
         for replica in [] if self._is_disk_full() else list(self._replicas()):
             applied_index, prefixes = self._scanned.get(replica.group, (0, []))
@@ -93,7 +98,7 @@ class TableSaver:
             return
         record = account.record
         behind = max(record.modseq - saved.modseq, record.next_message - saved.scanned_end)
-        allowed = BEHIND_MAX if time.time() < saved_s + AGE_MAX_S else 1
+        allowed = BEHIND_MAX if abs(time.time() - saved_s) < AGE_MAX_S else 1
         if account.continues(saved) and behind < allowed:
             await asyncio.sleep(SLICE_S)
             return

@@ -214,9 +214,18 @@ class QueryTable:
         if len(self) > limit:
             self._replace_rows(self.rows[self["label"] != 0])
         if len(self.labels) > limit:
-            used = np.union1d(self["label"], [0])
-            self["label"][:] = np.searchsorted(used, self["label"])
-            self._replace_labels([self.labels[each] for each in used.tolist()])
+            self._drop_unused_labels()
+
+    def copy_without_expunged(self) -> QueryTable:
+        """Return a table that has neither the rows nor the keywords of expunged messages."""
+        table = QueryTable(self.rows[self["label"] != 0], self.labels)
+        table._drop_unused_labels()
+        return table
+
+    def _drop_unused_labels(self) -> None:
+        used = np.union1d(self["label"], [0])
+        self["label"][:] = np.searchsorted(used, self["label"])
+        self._replace_labels([self.labels[each] for each in used.tolist()])
 
     def _locate(self, numbers: Column) -> tuple[Rows, Mask]:
         rows = np.searchsorted(self["number"], numbers)

@@ -37,6 +37,7 @@ class TableFiles:
 
     def save(self, prefix: bytes, table: QueryTable, progress: TableProgress) -> None:
         """Create or replace the file of the account with this key prefix. Raises OSError."""
+        table = table.copy_without_expunged()
         header = json.dumps([FORMAT_VERSION, *astuple(progress)])
         lines = f"{header}\n{json.dumps(table.labels)}\n".encode()
         path = self._build_path(prefix)

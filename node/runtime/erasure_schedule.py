@@ -30,6 +30,21 @@ ALLOWANCE_FULL_BYTES_PER_S = 16 * 1024 * 1024
 BURST_MS = 3600 * 1000
 PASS_MIN_BYTES = 16 * 1024 * 1024  # This is charged even for an almost empty store.
 PAUSE_FACTOR = 3  # Unless the disk is full, a pass takes a quarter of the disk's time.
+# With more free space than this, the size limit of the write-ahead log is sufficient.
+TRIM_WAL_BELOW_BYTES = 1024**3
+TRIM_WAL_POLL_S = 1.0
+
+
+def declare_wal_trimming(store: NodeStore) -> BackgroundTask:
+    """Declare the task that keeps the write-ahead log small while disk space is scarce."""
+
+    async def trim() -> None:
+        if store.disk_usage().free_bytes < TRIM_WAL_BELOW_BYTES:
+            await run_in_thread(store.eraser.trim_wal)
+
+    return BackgroundTask(
+        "write-ahead log", trim, interval_s=TRIM_WAL_POLL_S, on_failure=OnFailure.RETRY
+    )
 
 
 class ErasureScheduler:

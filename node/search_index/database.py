@@ -384,6 +384,14 @@ class IndexWriter(IndexReader):
             (account, count),
         ).fetchall()
 
+    def count_expunged(self, account: int) -> int:
+        row = self._read_row("SELECT count(*) FROM expunged WHERE account = ?", account)
+        return int(row[0]) if row else 0
+
+    def forget_expiries(self, account: int) -> None:
+        """Have all expunged messages of an account looked up again."""
+        self._db.execute("UPDATE expunged SET expires_ms = 0 WHERE account = ?", (account,))
+
     def delete_expunged(self, account: int, numbers: Iterable[int]) -> None:
         self._db.executemany(
             "DELETE FROM expunged WHERE account = ? AND number = ?",

@@ -118,6 +118,11 @@ class _AccountIndexer:
         """Remove and add messages as `update_account` does, once the index has caught up."""
         indexed = self._indexed
         yield from self._remove_purged()
+        if self._db.count_expunged(self._row) > self._snapshot.record.kept_messages:
+            # A full disk or a corrected clock has purged messages out of their order.
+            with self._db.transaction():
+                self._db.forget_expiries(self._row)
+            yield from self._remove_purged()
         added = 0
         if messages_max:
             added = yield from self._add_messages(read_text, min(messages_max, UPDATE_MESSAGES_MAX))
@@ -187,8 +192,8 @@ class _AccountIndexer:
     def _remove_purged(self) -> Iterator[None]:
         """Remove the text of the expunged messages that the replica no longer stores.
 
-        A purge leaves no change record. Messages are purged in the order of their expiry, so the
-        search for them ends at the first message that is still waiting.
+        A purge leaves no change record. Messages are normally purged in the order of their expiry,
+        so the search for them ends at the first message that is still waiting.
         """
         count, is_done = 1, False  # Usually the first message is still waiting.
         while not is_done and (rows := self._db.list_expunged(self._row, count)):

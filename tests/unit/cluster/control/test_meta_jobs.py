@@ -217,6 +217,16 @@ def test_expiry_needs_feature_level_5(name: str, level: int, distributed: int) -
     assert getattr(meta.map.policy, name) == distributed
 
 
+@pytest.mark.parametrize("level", [5, 6])
+def test_purge_when_full_needs_feature_level_6(level: int) -> None:
+    """Below level 6, every replica rejects the setting as 0.6.0 does."""
+    initial = make_initial_map()
+    initial.feature_level = level
+    meta = MetaDriver(initial)
+    meta.change("purge_when_full", purge_when_full=True)
+    assert meta.map.policy.purge_when_full == (level == 6)
+
+
 def test_default_ack_accepted_requires_allow_accepted() -> None:
     """ACCEPTED can be the default only while allow_accepted is set, whichever is changed."""
     meta, accepted = MetaDriver(make_initial_map()), common_pb2.ACK_LEVEL_ACCEPTED

@@ -316,3 +316,22 @@ async def test_every_kind_of_condition_can_be_negated(node):
         negation = search_pb2.MessageFilter(none_of={"filters": [condition]})
         assert set(await list_subjects(node, only=condition)) == expected, kind
         assert set(await list_subjects(node, only=negation)) == everything - expected, kind
+
+
+async def test_an_expunged_message_leaves_the_file_of_an_idle_shard(node, monkeypatch):
+    """An old file is replaced without a further write, and the message can still be undeleted."""
+    await node.mail.modify_keywords(ACCOUNT, node.ids[1:2], add=["confidential"])
+    await node.server.table_saver.run_round()
+    await node.mail.expunge_messages(ACCOUNT, node.ids[1:2])
+    await node.server.table_saver.run_round()
+    [path] = (node.directory / saver.TABLES_DIRECTORY).iterdir()
+    assert b"confidential" in path.read_bytes()
+    monkeypatch.setattr(saver, "AGE_MAX_S", 0)
+    monkeypatch.setattr(saver, "RESCAN_S", 0)
+    await node.server.table_saver.run_round()
+    assert b"confidential" not in path.read_bytes()
+    await node.stop()
+    await node.start()
+    await node.mail.undelete_messages(ACCOUNT, node.ids[1:2])
+    assert await list_subjects(node) == ["b", "c", "a"]  # It has a new UID.
+    assert count_loads(node, "file") == 1
