@@ -109,7 +109,7 @@ from mailraft.node.repair.repairs import RepairManager
 from mailraft.node.repair.scrub import Scrub
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.dropped_replicas import DroppedReplicaReclaimer
-from mailraft.node.runtime.erasure_schedule import ErasureScheduler
+from mailraft.node.runtime.erasure_schedule import ErasureScheduler, declare_wal_trimming
 from mailraft.node.runtime.full_disk_purge import FullDiskPurger
 from mailraft.node.runtime.hosting import ReplicaManager
 from mailraft.node.runtime.housekeeper import STEP_MESSAGES, Housekeeper
@@ -487,6 +487,7 @@ class NodeServer:
             is_disk_full=lambda: self._space.full,
             are_peers_serving=self.digest_exchange.are_peers_serving,
         ).declare_task()
+        yield declare_wal_trimming(self._store)
         yield ErasureScheduler(self._store, self.wall_ms, lambda: self._space.full).declare_task()
 
     def _list_full_shards(self) -> Iterable[Replica]:
