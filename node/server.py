@@ -449,6 +449,7 @@ class NodeServer:
         yield self._scrub.declare_task()
         yield self._repairs.declare_task()
         yield self.splitter.declare_task()
+        yield runtime.copy_space.declare_task()
         yield self.splitter.prefetcher.declare_task()
         yield self.search_index.declare_task()
         yield self.table_saver.declare_task()

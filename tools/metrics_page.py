@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from prometheus_client import CollectorRegistry
 
+from mailraft.cluster.control.disk_alarms import SpaceAlarmCollector
 from mailraft.cluster.process.process_metrics import MailCertificateCollector, ProcessCollector
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.node.admin.cold_storage import ColdState, ColdStateCollector
@@ -56,6 +57,7 @@ def build_registries() -> list[CollectorRegistry]:
     gateway.register(MailCertificateCollector(list))
     RpcMetrics(calls)
     NodeMetrics(node)
+    node.register(SpaceAlarmCollector(lambda: None))
     GatewayMetrics(gateway)
     WebMetrics(web)
     # These fakes only need to let the collectors list their metrics.

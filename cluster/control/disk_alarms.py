@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
 
 from mailraft.cluster.control import node_jobs
 from mailraft.cluster.control.disk_budget import DiskKey, SpaceShortage
@@ -17,6 +20,28 @@ from mailraft.v1 import admin_pb2, cluster_pb2
 
 WAITING_FOR_SPACE = "waiting-for-space"
 NO_SPARE_SPACE = "no-spare-space"
+
+
+class SpaceAlarmCollector(Collector):
+    """Exports the alarms of the disk budget. Only the active controller has an observation."""
+
+    def __init__(self, get_observation: Callable[[], ClusterObservation | None]) -> None:
+        self._get_observation = get_observation
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        observed = self._get_observation()
+        alarms = iter_space_alarms(observed) if observed is not None else ()
+        shards = {each.id: len(each.shards) for each in alarms}
+        yield GaugeMetricFamily(
+            "mailraft_shards_waiting_for_space",
+            "Shards with a copy that waits for disk space. It is 0 except on the controller.",
+            value=shards.get(WAITING_FOR_SPACE, 0),
+        )
+        yield GaugeMetricFamily(
+            "mailraft_shards_without_spare_space",
+            "Shards that the alarm no-spare-space names. It is 0 except on the controller.",
+            value=shards.get(NO_SPARE_SPACE, 0),
+        )
 
 
 def iter_space_alarms(observed: ClusterObservation) -> Iterator[admin_pb2.Alarm]:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from mailraft.cluster.control import startup
 from mailraft.cluster.control.admin import AdminHandlers
 from mailraft.cluster.control.controller import Controller
+from mailraft.cluster.control.disk_alarms import SpaceAlarmCollector
 from mailraft.cluster.control.jobs import JobHandlers
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.meta.machine import MetaStateMachine
@@ -82,6 +83,7 @@ class ClusterMember:
             )
         meta = MetaGroup(maps, lambda: node.meta, stamp_ms=node.stamp_ms)
         controller = self._controller = Controller(maps, meta, credentials, now_s=now_s)
+        self._options.registry.register(SpaceAlarmCollector(lambda: controller.observation))
         jobs = JobHandlers(meta, controller, now_s=now_s)
         routes = _NodeRoutes(node, maps)
         self._forwarder = Forwarder(routes, credentials)

@@ -30,6 +30,7 @@ LAST_RESORT_FACTOR = 0.25
 UNFINISHED_FACTOR = 1.25
 IDLE_S_MAX = 25.0  # A copy that attempts no step for this long has ended.
 FLUSH_EVERY_S = 10.0
+FLUSH_GAIN_MAX_BYTES = 512 * 1024**2  # A flush cannot help a copy that lacks more than this.
 MEMTABLE_BYTES = "rocksdb.cur-size-all-mem-tables"
 
 
@@ -138,9 +139,9 @@ class CopySpace:
         return usage.free_bytes - sum(memtables.values()) - floor_bytes
 
     async def _free_write_ahead_log(self) -> None:
-        """Flush the memtables if a copy has paused, because its latest data is stored twice."""
+        """Flush the memtables if a copy has paused, because the latest writes are stored twice."""
         copies = map(self.get_progress, self._last_steps)
-        is_paused = any(each and each.missing_bytes and each.received_bytes for each in copies)
+        is_paused = any(each and 0 < each.missing_bytes <= FLUSH_GAIN_MAX_BYTES for each in copies)
         if is_paused and self.measure_available_bytes(reserve_factor=0) > 0:
             await run_in_thread(self._store.flush_memtables)
 
