@@ -16,22 +16,21 @@ from google.protobuf.json_format import ParseDict, ParseError
 from google.protobuf.message import DecodeError
 
 from mailraft.cluster.backup.concurrency import read_ahead
+from mailraft.cluster.backup.coverage import StoreCoverage, compute_coverage
 from mailraft.cluster.backup.format.archive import (
-    list_segment_names,
-    read_head,
     read_segment,
     verify_entries,
 )
+from mailraft.cluster.backup.format.chunks import find_damage
 from mailraft.cluster.backup.format.envelope import DamagedBackupError, NewerBackupError
 from mailraft.cluster.backup.format.manifest import (
     BackupManifest,
     ShardBackup,
     ShardSelector,
     SlotOwner,
-    decode,
-    list_manifest_names,
 )
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
+from mailraft.cluster.backup.inventory import StoreInventory
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.cluster.backup.restoring.replay import RestoredShard, load_shard, replay_and_compare
@@ -55,6 +54,7 @@ class VerificationResult:
     bodies: int = 0
     size_bytes: int = 0
     problems: list[str] = field(default_factory=list)
+    coverage: StoreCoverage = field(default_factory=StoreCoverage)
 
 
 def verify(
@@ -70,23 +70,25 @@ def verify(
     Verification continues after damage is found. Temporary engines are created in
     `scratch_directory`, one shard at a time.
     """
-    return _BackupVerifier(store, cluster_id, on_progress, scratch_directory).run(ids)
+    try:
+        inventory = StoreInventory(store, cluster_id)
+        return _BackupVerifier(inventory, on_progress, scratch_directory).run(ids)
+    except NewerBackupError as error:
+        return VerificationResult(problems=[str(error)])
 
 
 class _BackupVerifier:
     def __init__(
         self,
-        store: BackupStore,
-        cluster_id: str,
+        inventory: StoreInventory,
         on_progress: Callable[[int], None],
         scratch_directory: Path | None,
     ) -> None:
-        self._store, self._cluster_id = store, cluster_id
+        self._inventory = inventory
+        self._store = inventory.store
         self._on_progress, self._scratch_directory = on_progress, scratch_directory
         self._result = VerificationResult()
         self._manifests: list[BackupManifest] = []
-        # For each intact segment, the last archived index of each shard.
-        self._last_indexes: dict[str, dict[int, int]] = {}
         self._origins: dict[int, cluster_pb2.ShardOrigin] = {}  # By child.
 
     def run(self, ids: tuple[str, ...]) -> VerificationResult:
@@ -95,7 +97,7 @@ class _BackupVerifier:
         manifests = list(self._read_manifests())
         selected = [each for each in manifests if not ids or each.id in ids]
         result.backups = len(selected)
-        if not manifests and not result.problems:
+        if not manifests and not result.problems and not self._inventory.backups.lost:
             result.problems.append("there is no backup, and the log cannot be restored without one")
         self._manifests = manifests
         groups = {shard.group for each in selected for shard in each.shards}
@@ -105,29 +107,33 @@ class _BackupVerifier:
                 shard = manifest.shard(group)
                 if shard is not None:
                     self._verify_shard(bases, manifest, shard)
+        result.coverage = compute_coverage(self._inventory)
+        # The chunks are reported with the selected backups that need them.
+        damaged = self._inventory.damaged.items()
+        result.problems[:0] = [text for name, text in damaged if not name.startswith("chunks/")]
+        # A gap adds to the problems only if its cause is not among them.
+        known = {*self._inventory.damaged.values(), *self._inventory.failed.values()}
+        result.problems += result.coverage.list_problems(known)
         return result
 
     def _read_manifests(self) -> Iterator[BackupManifest]:
         """Yield the readable manifests, oldest first, and record problems with the others."""
-        readable = []
-        for name in list_manifest_names(self._store, self._cluster_id):
+        for manifest in self._inventory.backups.manifests:
             try:
-                manifest = decode(name, self._store.get(name))
                 cluster_map = cluster_pb2.ClusterMap()
                 ParseDict(manifest.cluster_map, cluster_map, ignore_unknown_fields=True)
-            except (*_DAMAGE_ERRORS, ParseError) as error:
+            except ParseError as error:
                 self._result.problems.append(str(error))
                 continue
             groups = {each.group for each in manifest.shards}
             missing = {each.id for each in cluster_map.shards} - groups
             if missing - {0}:
                 self._result.problems.append(f"{manifest.id}: shards {sorted(missing)} are missing")
-            readable.append(manifest)
-        yield from sorted(readable, key=BackupManifest.sort_key)
+            yield manifest
 
     def _verify_log(self) -> None:
-        """Verify every log segment, with its entries and their bodies, and the head file."""
-        names = list_segment_names(self._store, self._cluster_id)
+        """Verify every log segment, with its entries and their bodies."""
+        names = list(self._inventory.segments)
         segments = read_ahead(self._store, self._try_read_segment, names)
         for name, segment in zip(names, segments, strict=True):
             try:
@@ -140,20 +146,14 @@ class _BackupVerifier:
                         self._result.entries += 1
                         self._result.size_bytes += entry.size_bytes
             except _DAMAGE_ERRORS as error:
-                self._result.problems.append(
-                    f"{error}" if name in str(error) else f"{name}: {error}"
-                )
+                problem = str(error) if name in str(error) else f"{name}: {error}"
+                self._inventory.damaged[name] = problem
             else:
-                self._last_indexes[name] = {each.group: each.last_index for each in shards}
                 for each in shards:
                     if each.HasField("origin") and each.group not in self._origins:
                         # A reference would keep the whole segment in memory.
                         self._origins[each.group] = deepcopy(each.origin)
                 self._result.segments += 1
-        try:
-            read_head(self._store, self._cluster_id)
-        except _DAMAGE_ERRORS as error:
-            self._result.problems.append(str(error))
 
     def _try_read_segment(self, name: str) -> pb.LogSegment | Exception:
         """Return a segment or its damage, which must not end the reading of later segments."""
@@ -179,7 +179,9 @@ class _BackupVerifier:
         try:
             with load(on_progress=self._on_progress, on_pack=rows.add) as state:
                 rows.finish(shard)
-                problems += [*rows.problems, *find_unreadable(state)]
+                problems += [*state.lost_bodies.values(), *rows.problems, *find_unreadable(state)]
+                if problems:
+                    self._inventory.failed[manifest.name, shard.group] = problems[0]
                 log = self._open_log(manifest, state)
                 matches_next = self._replay_matches(bases, manifest, state, log, shard.group)
                 problems += find_unreadable(state, shard.index)
@@ -195,7 +197,10 @@ class _BackupVerifier:
                 problems.append("replaying the log after it does not lead to the next backup")
             problems += self._verify_children(manifest, shard, (shard.group,), log.index)
         except _DAMAGE_ERRORS as error:
-            problems.append(str(error))
+            # The load has stopped at the first damaged chunk, and there may be more.
+            others = (find_damage(self._store, *each) for each in shard.iter_files())
+            problems += dict.fromkeys([str(error), *filter(None, others)])
+            self._inventory.failed[manifest.name, shard.group] = str(error)
         result.problems += [f"{manifest.id} shard {shard.group}: {problem}" for problem in problems]
         result.rows += rows.rows
         result.bodies += rows.bodies
@@ -213,8 +218,7 @@ class _BackupVerifier:
                 continue
             owner, groups = SlotOwner(origin.split_slot), (*lineage, child)
             bases = BaseBackups(self._manifests, self._store, owner)
-            names = list(self._iter_later_segments(groups, shard.index))
-            log = LogAfterBackup(self._store, manifest, owner, names=names)
+            log = LogAfterBackup(self._store, manifest, owner)
             with load_shard(
                 self._store, manifest, owner, scratch_directory=self._scratch_directory
             ) as state:
@@ -227,8 +231,7 @@ class _BackupVerifier:
     def _open_log(
         self, base: BackupManifest, state: RestoredShard, *, trust: bool = True
     ) -> LogAfterBackup:
-        names = list(self._iter_later_segments((state.group,), state.position[0]))
-        return LogAfterBackup(self._store, base, state.group, trust=trust, names=names)
+        return LogAfterBackup(self._store, base, state.group, trust=trust)
 
     def _replay_matches(
         self,
@@ -246,16 +249,6 @@ class _BackupVerifier:
             return replay_and_compare(state, log, next_backup.shard(group))
         state.apply(log, None)
         return True
-
-    def _iter_later_segments(self, groups: tuple[int, ...], index: int) -> Iterator[str]:
-        """Yield the segments with entries of the shards after `index`, up to the first damaged
-        segment.
-        """
-        for name in list_segment_names(self._store, self._cluster_id):
-            if name not in self._last_indexes:
-                return
-            if any(self._last_indexes[name].get(each, 0) > index for each in groups):
-                yield name
 
 
 def _describe_mixed_history(bases: BaseBackups, log: LogAfterBackup, clock_ms: int) -> str:

@@ -7,14 +7,11 @@ log position instead.
 
 from __future__ import annotations
 
-import errno
 import hashlib
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Container, Iterator
-from contextlib import closing
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 
 import google_crc32c
 import zstandard
@@ -50,6 +47,7 @@ CHUNK_BYTES_MAX = 4 * 1024 * 1024
 CUT_ONE_IN = 256
 
 Row = tuple[bytes, bytes]
+ChunkDamage = DamagedBackupError | NotStoredError
 
 
 def parse_slot(key: bytes) -> int:
@@ -257,19 +255,33 @@ def find_damage(store: BackupStore, kind: BackupFileKind, chunk: BackupChunk) ->
         return str(error)
     except NewerBackupError:  # A manifest that can be read refers to no chunk of a later format.
         return f"{chunk.name} is damaged"
-    except OSError as error:
-        if error.errno != errno.EIO:
-            raise
-        return f"{chunk.name} cannot be read: {error.strerror}"
     return ""
 
 
+def iter_chunks_or_damage(
+    store: BackupStore, kind: BackupFileKind, chunks: Sequence[BackupChunk]
+) -> Iterator[tuple[BackupChunk, bytes | ChunkDamage]]:
+    """Yield each chunk with its rows in snapshot encoding, or with the error of reading it."""
+
+    def read(chunk: BackupChunk) -> tuple[BackupChunk, bytes | ChunkDamage]:
+        try:
+            return chunk, read_chunk(store, kind, chunk)
+        except (DamagedBackupError, NotStoredError) as error:
+            return chunk, error
+
+    return read_ahead(store, read, chunks)
+
+
 def iter_packs(
-    store: BackupStore, shard: ShardBackup, on_progress: Callable[[int], None] = lambda _: None
+    store: BackupStore,
+    shard: ShardBackup,
+    on_progress: Callable[[int], None] = lambda _: None,
+    lost_bodies: dict[BackupChunk, str] | None = None,
 ) -> Iterator[SnapshotPack]:
     """Yield the chunks of a shard backup as snapshot packs (batches of rows).
 
-    Raises DamagedBackupError or NotStoredError.
+    Damaged chunks of bodies are skipped and described in `lost_bodies`, if that is given. Other
+    damage raises DamagedBackupError or NotStoredError.
     """
     number = 0
     families = (
@@ -277,11 +289,15 @@ def iter_packs(
         (BODY_FAMILY, BackupFileKind.BODIES, shard.body_chunks),
     )
     for family, kind, chunks in families:
-        with closing(read_ahead(store, partial(read_chunk, store, kind), chunks)) as contents:
-            for chunk, rows in zip(chunks, contents, strict=True):
+        for chunk, rows in iter_chunks_or_damage(store, kind, chunks):
+            if isinstance(rows, bytes):
                 yield build_pack(number, family, chunk.rows, rows)
-                on_progress(chunk.size_bytes)
                 number += 1
+            elif kind is BackupFileKind.BODIES and lost_bodies is not None:
+                lost_bodies[chunk] = str(rows)
+            else:
+                raise rows
+            on_progress(chunk.size_bytes)
 
 
 def decode_rows(name: str, pack: SnapshotPack) -> list[Row]:

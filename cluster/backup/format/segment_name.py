@@ -9,6 +9,7 @@ import re
 import secrets
 from dataclasses import dataclass
 
+LAST_SEGMENTS_MISSING = "the last log segments are missing"
 _LINKED_NAME = re.compile(r"\d+-[0-9a-f]+-(\d+)-(\d+)-(next|start)")
 
 
@@ -48,3 +49,7 @@ def describe_missing_predecessor(name: str, listed_ms: int) -> str:
     if link is None or link.previous_ms <= listed_ms:
         return ""
     return f"the log segment {name.rpartition('/')[0]}/{link.previous_ms:015}-* is missing"
+
+
+def describe_missing_before(name: str) -> str:
+    return f"a log segment before {name} is missing"

@@ -8,6 +8,7 @@ Asynchronous callers make their requests in threads.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 from collections.abc import Iterator, Sequence
@@ -16,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common import private_files
 
@@ -136,6 +138,10 @@ class DirectoryStore:
                 return file.read(size_bytes)
         except FileNotFoundError:
             raise NotStoredError.for_file(name) from None
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            raise DamagedBackupError(f"{name} cannot be read: {error.strerror}") from error
 
     def has(self, name: str) -> bool:
         return (self._root / name).is_file()

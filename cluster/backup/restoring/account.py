@@ -42,20 +42,22 @@ class AccountSnapshot:
         messages = (record_pb2.MessageRecord.FromString(value) for _, value in rows)
         return _filter_visible(messages, {each.mailbox for each in self.mailboxes})
 
-    def load(self) -> None:
-        """Load the account's rows and bodies, so that no later read waits for the backup store."""
+    def load(self, messages: Iterable[record_pb2.MessageRecord] | None = None) -> None:
+        """Load the account's rows and bodies, so that no later read waits for the backup store.
+
+        If `messages` is given, only their bodies are loaded.
+        """
         if (partial := self.shard.partial) is not None:
             partial.get(keys.SHARD_CLOCK)
             partial.load_range(self._prefix, keys.prefix_end(self._prefix))
-            partial.load_bodies(self._iter_body_positions())
+            wanted = self.iter_messages() if messages is None else messages
+            partial.load_bodies(part for each in wanted for part in self.locate_parts(each))
 
-    def _iter_body_positions(self) -> Iterator[tuple[int, int]]:
-        for message in self.iter_messages():
-            position = message.body.index, message.body.ordinal
-            blob = record_pb2.BlobRecord.FromString(
-                self.shard.view.get(keys.blob(*position)) or b""
-            )
-            yield from [(part.index, part.ordinal) for part in blob.parts] or [position]
+    def locate_parts(self, message: record_pb2.MessageRecord) -> list[tuple[int, int]]:
+        """Return the log index and the ordinal of each stored part of a message's body."""
+        position = message.body.index, message.body.ordinal
+        blob = record_pb2.BlobRecord.FromString(self.shard.view.get(keys.blob(*position)) or b"")
+        return [(part.index, part.ordinal) for part in blob.parts] or [position]
 
     def read_message(self, number: int) -> record_pb2.MessageRecord:
         """Return the record of a message that exists in the snapshot."""
@@ -92,6 +94,9 @@ def read_body(
 def _read_part(shard: RestoredShard, part: record_pb2.BlobPart) -> bytes:
     compressed = shard.body(part.index, part.ordinal)
     if compressed is None:
+        for chunk, problem in shard.lost_bodies.items():
+            if chunk.first_index <= part.index <= chunk.last_index:
+                raise DamagedBackupError(problem)
         raise DamagedBackupError(f"body {part.index}-{part.ordinal} is missing")
     try:
         return bodies.decode(compressed, part.size_bytes)

@@ -90,6 +90,8 @@ async def write_account(
         if dry_run:
             await reconciler.preview()
             result.preview = preview_mailboxes(source, reconciler.index)
+            missing = (each for each in reconciler.index.iter_originals() if not each.copy_id)
+            _list_damaged(source, (each.message for each in missing), result)
         else:
             await reconciler.catch_up()
             on_mailboxes(reconciler.mailbox_ids)
@@ -104,6 +106,7 @@ async def preview_new_account(
     for message, _ in source.iter_messages():
         result.messages = result.appended = result.messages + 1
         result.new_bytes += message.size_bytes
+    _list_damaged(source, (message for message, _ in source.iter_messages()), result)
     if with_subjects:
         with closing(CopyIndex()) as index:
             await source.scan(index, everything=True)
@@ -111,6 +114,19 @@ async def preview_new_account(
     if not policy.is_partial:
         await DocumentWriter(source, None, policy, result).write(source.describe(), dry_run=True)
     return result
+
+
+def _list_damaged(
+    source: BackupSnapshotSource, messages: Iterable[message_pb2.Message], result: CopyResult
+) -> None:
+    """Correct the result of a dry run for those messages to append whose bodies are lost."""
+    if not source.snapshot.shard.unreadable:
+        return
+    for message in messages:
+        if problem := source.describe_damage(source.read_record(message)):
+            result.damaged.append(problem)
+            result.appended -= 1
+            result.new_bytes -= message.size_bytes
 
 
 async def _fetch_hashes(nodes: BackupNodeClient, account_id: str) -> Iterable[MessageHash]:

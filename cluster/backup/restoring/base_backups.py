@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import accumulate
 
-from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import (
     BackupManifest,
     ShardSelector,
-    describe_skipped_manifest,
-    format_backups_prefix,
-    list_intact_backups,
 )
 from mailraft.cluster.backup.format.store import BackupStore
 from mailraft.cluster.backup.restoring.archived_log import LogAfterBackup
@@ -25,30 +21,6 @@ class NotArchivedError(ClusterError):
     """The requested time is before the first backup or after the end of the archived log."""
 
     reason = "TIME_NOT_COVERED"
-
-
-def list_usable_backups(
-    store: BackupStore, cluster_id: str, *, backup: str, wants_latest: bool
-) -> tuple[list[BackupManifest], list[str]]:
-    """Return the intact manifests for a restore, oldest first, and a note for each damaged one.
-
-    Raises DamagedBackupError if no manifest is intact, or if the requested one is damaged. That is
-    the one with the ID `backup`, or else the newest one if `wants_latest` is set.
-    """
-    intact, damaged = list_intact_backups(store, cluster_id)
-    hint = "restore the file from a copy of the backup store"
-    for name in reversed(damaged):
-        if not intact or name == format_backups_prefix(cluster_id) + backup:
-            raise DamagedBackupError(f"{name} is damaged", hint)
-        # An ID begins with the time of its backup. The log after an older backup may end early,
-        # and a restore in place would then expunge the mail that only the newest backup has.
-        if wants_latest and not backup and name > intact[-1].name:
-            raise DamagedBackupError(
-                f"the newest manifest {name} is damaged",
-                f"{hint}, or use an earlier backup: specify a time with --at, or restore a "
-                f"cluster with --backup {intact[-1].id}",
-            )
-    return intact, [describe_skipped_manifest(name) for name in damaged]
 
 
 class BaseBackups:
@@ -93,7 +65,7 @@ class BaseBackups:
                 message += " and after its forced recovery" * bool(history)
             candidates = [each for each in candidates if self.clock_ms(each) <= at_ms]
         if not candidates:
-            hint = self._suggest_time(at_ms) or "list the backups: mailraft backup list"
+            hint = self.suggest_time(at_ms) or "list the backups: mailraft backup list"
             raise NotArchivedError(message + self._error_suffix, hint)
         return candidates[-1]
 
@@ -117,21 +89,13 @@ class BaseBackups:
         """Return the shard's next backup after `base`, or None if it is the newest."""
         return next(iter(self.manifests[self.manifests.index(base) + 1 :]), None)
 
-    def build_not_archived_error(
-        self, at_ms: int, log: LogAfterBackup, clock_ms: int
-    ) -> NotArchivedError:
-        """Build the error for a replay that ended before `at_ms`, with a hint at what can be
-        restored.
-        """
-        until = format_time(max(log.until_ms, clock_ms))
-        reason = f" ({log.stop_reason})" if log.stop_reason else ""
-        return NotArchivedError(
-            f"shard {log.group} is archived only until {until}, which is before that time{reason}"
-            f"{self._error_suffix}",
-            self._suggest_time(at_ms) or "see how far the log is archived: mailraft backup list",
-        )
+    def list_fallbacks(self, base: BackupManifest) -> list[BackupManifest]:
+        """Return the older backups from which the log may lead to `base`, newest first."""
+        same_history = self._filter_by_history(self._histories[self.manifests.index(base)])
+        return same_history[: same_history.index(base)][::-1]
 
-    def _suggest_time(self, at_ms: int | None) -> str:
+    def suggest_time(self, at_ms: int | None) -> str:
+        """Return a hint at the next time after `at_ms` that a backup covers, or ""."""
         later = self.list_later_clocks(at_ms) if at_ms is not None else []
         return f"the next time that can be restored is {format_time(later[0])}" if later else ""
 
@@ -155,6 +119,10 @@ class BaseBackups:
         newest = self._filter_by_history(history)[-1]
         log = LogAfterBackup(self._store, newest, self._group)
         last_ms = max((_get_time_ms(entry) for entry in log), default=0)
+        if log.loss:
+            # The history may have lasted until the next backup, whose state lacks the lost writes.
+            following = self.find_next(newest)
+            last_ms = max(last_ms, following.began_ms - 1 if following else 0)
         return max(last_ms, log.until_ms, self.clock_ms(newest))
 
     def clock_ms(self, manifest: BackupManifest) -> int:

@@ -3,6 +3,7 @@
 The chunks of the state are in key order, so a binary search finds a row without an index, in the
 backups of every release. A chunk is loaded before any of its keys is read or written. The state
 machine therefore sees the same rows as in a complete copy, and reaches the same digest.
+The search passes over damaged chunks, so they affect only the keys that they may contain.
 """
 
 from __future__ import annotations
@@ -10,13 +11,17 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
 
-from mailraft.cluster.backup.concurrency import READ_AHEAD, read_ahead
-from mailraft.cluster.backup.format.chunks import Row, decode_rows, read_chunk
+from mailraft.cluster.backup.concurrency import READ_AHEAD
+from mailraft.cluster.backup.format.chunks import (
+    ChunkDamage,
+    Row,
+    decode_rows,
+    iter_chunks_or_damage,
+)
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError
 from mailraft.cluster.backup.format.manifest import BackupChunk, ShardBackup
-from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.node.common.interfaces import Delete, DeleteRange, Effects, Put
 from mailraft.node.engine import keys, records
 from mailraft.node.engine.snapshot import build_pack
@@ -41,7 +46,10 @@ class PartialBase:
     ) -> None:
         self._engine, self._store, self._base, self._on_progress = engine, store, base, on_progress
         self._view = engine.view(base.group)
-        self._numbers = range(len(base.state))
+        self._numbers = list(range(len(base.state)))  # Damaged chunks are removed.
+        self._damage: dict[int, ChunkDamage] = {}
+        self.lost_bodies: dict[BackupChunk, str] = {}  # A description of each damaged chunk.
+        self._last_keys: dict[int, bytes] = {}
         self._first_keys: dict[int, bytes] = {}  # By the number of each chunk that is loaded.
         self._single_reads = 0
         expected = records.AppliedPosition(*engine.applied(base.group))
@@ -66,7 +74,10 @@ class PartialBase:
             yield from self._view.scan(low, high, reverse=reverse)
 
     def load_range(self, start: bytes, end: bytes) -> None:
-        self._load_chunks(self._find_chunks(start, end))
+        numbers = self._find_chunks(start, end)
+        self._load_chunks(numbers)
+        for number in numbers:
+            self._check_intact(number)
 
     def prepare_write(self, effects: Effects) -> None:
         """Load the chunks that `effects` will change, because loading them later would undo it."""
@@ -89,6 +100,9 @@ class PartialBase:
         for chunk, rows in zip(
             wanted, self._read(BackupFileKind.BODIES, list(wanted)), strict=True
         ):
+            if isinstance(rows, Exception):
+                self.lost_bodies[chunk] = str(rows)
+                continue
             kept = [row for row in rows if keys.relative_body_position(row[0]) in wanted[chunk]]
             self._engine.load_rows(self._base.group, keys.BODY, kept)
 
@@ -97,7 +111,26 @@ class PartialBase:
 
     def _find_chunk(self, key: bytes) -> int:
         """Return the number of the chunk to which a key belongs. The search always loads it."""
-        return max(0, bisect_right(self._numbers, key, key=self._load_chunk) - 1)
+        while True:
+            # Finding a damaged chunk replaces the list, and the search then starts again.
+            numbers = self._numbers
+            try:
+                position = bisect_right(numbers, key, key=self._load_chunk)
+                break
+            except (DamagedBackupError, NotStoredError):
+                if numbers is self._numbers:
+                    raise
+        if not position:
+            self._check_intact(0)
+            return 0
+        number = numbers[position - 1]
+        if key > self._last_keys[number]:
+            self._check_intact(number + 1)
+        return number
+
+    def _check_intact(self, number: int) -> None:
+        if number in self._damage:
+            raise self._damage[number]
 
     def _load_chunk(self, number: int) -> bytes:
         """Load a chunk of the state unless it is loaded already, and return its first key."""
@@ -107,20 +140,27 @@ class PartialBase:
             reads_max = max(SINGLE_READS_MIN, len(self._numbers) // READ_AHEAD)
             loads_all = self._store.is_remote and self._single_reads > reads_max
             self._load_chunks(self._numbers if loads_all else [number])
+        self._check_intact(number)
         return self._first_keys[number]
 
     def _load_chunks(self, numbers: Iterable[int]) -> None:
         missing = [each for each in numbers if each not in self._first_keys]
         chunks = [self._base.state[each] for each in missing]
         for number, rows in zip(missing, self._read(BackupFileKind.STATE, chunks), strict=True):
+            if isinstance(rows, Exception):
+                self._damage[number] = rows
+                self._numbers = [each for each in self._numbers if each != number]
+                continue
             self._engine.load_rows(self._base.group, keys.STATE, rows)
             self._first_keys[number] = rows[0][0]
+            self._last_keys[number] = rows[-1][0]
 
-    def _read(self, kind: BackupFileKind, chunks: Sequence[BackupChunk]) -> Iterator[list[Row]]:
-        store = self._store
-        with closing(
-            read_ahead(store, lambda each: read_chunk(store, kind, each), chunks)
-        ) as contents:
-            for chunk, data in zip(chunks, contents, strict=True):
-                self._on_progress(chunk.size_bytes)
+    def _read(
+        self, kind: BackupFileKind, chunks: Sequence[BackupChunk]
+    ) -> Iterator[list[Row] | ChunkDamage]:
+        for chunk, data in iter_chunks_or_damage(self._store, kind, chunks):
+            self._on_progress(chunk.size_bytes)
+            if isinstance(data, Exception):
+                yield data
+            else:
                 yield decode_rows(chunk.name, build_pack(0, 0, chunk.rows, data))

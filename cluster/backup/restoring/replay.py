@@ -9,9 +9,11 @@ both, so the temporary directory must hold the parent.
 
 from __future__ import annotations
 
+import functools
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
@@ -20,15 +22,18 @@ import google_crc32c
 from mailraft.cluster.backup.format.chunks import iter_packs
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import (
+    BackupChunk,
     BackupManifest,
     ShardBackup,
     ShardSelector,
     SlotOwner,
 )
-from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.restoring.archived_log import ChildStartEntry, LogAfterBackup
-from mailraft.cluster.backup.restoring.base_backups import BaseBackups, list_usable_backups
+from mailraft.cluster.backup.restoring.base_backups import BaseBackups
+from mailraft.cluster.backup.restoring.known_backups import KnownBackups
 from mailraft.cluster.backup.restoring.partial_base import PartialBase
+from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT, RestoreGoal
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import (
@@ -83,7 +88,11 @@ class RestoredShard:
         self.assigned = assigned
         self._last_effects: Effects = ()
         self.partial = partial  # This is None if the whole base backup was loaded.
-        self.notes: list[str] = []  # These name the damaged manifests that were skipped.
+        self.notes: list[str] = []  # These name the damaged files that were skipped.
+        # This describes each damaged chunk of bodies that was to be loaded.
+        self.lost_bodies: dict[BackupChunk, str] = partial.lost_bodies if partial else {}
+        self.unreadable: list[str] = []  # The wanted messages whose bodies are lost.
+        self.shortfall: ClusterError | None = None  # Why this is not the requested state.
         self._machine = MailStateMachine()
 
     @property
@@ -157,6 +166,10 @@ class RestoredShard:
         return self._machine.apply(self.view, entry).effects
 
 
+def _list_lost_chunks(shard: RestoredShard) -> list[str]:
+    return list(shard.lost_bodies.values())
+
+
 @contextmanager
 def reconstruct_shard(
     store: BackupStore,
@@ -167,6 +180,8 @@ def reconstruct_shard(
     backup: str = "",
     before_history: int = 0,
     on_demand: bool = False,
+    accept_partial: bool = False,
+    find_unreadable: Callable[[RestoredShard], list[str]] = _list_lost_chunks,
     scratch_directory: Path | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> Iterator[RestoredShard]:
@@ -176,55 +191,119 @@ def reconstruct_shard(
     that was archived before the shard's forced recovery with that number. The temporary engine is
     created in `scratch_directory`. See `load_shard` for `on_demand`.
 
+    `find_unreadable` reads what the caller needs, and describes the lost messages. If a chunk that
+    it needs is damaged, older backups are tried. Messages that remain lost are listed in
+    `unreadable`. With `accept_partial`, an earlier state is returned if the log ends too soon.
+
     Raises NotArchivedError, DamagedBackupError or NotStoredError.
     """
-    manifests, notes = list_usable_backups(
-        store, cluster_id, backup=backup, wants_latest=at_ms is None and not before_history
+    known = KnownBackups(store, cluster_id)
+    known.check_usable(backup)
+    load = functools.partial(
+        load_shard,
+        store,
+        group=group,
+        on_demand=on_demand,
+        scratch_directory=scratch_directory,
+        on_progress=on_progress,
     )
-    bases = BaseBackups(manifests, store, group, notes)
-    base = bases.find_before(before_history) if before_history else bases.find_at(at_ms, backup)
-    trust, settled = True, False
-    while True:
-        log = LogAfterBackup(store, base, group, trust=trust)
-        with load_shard(
-            store,
-            base,
-            group,
-            on_demand=on_demand,
-            scratch_directory=scratch_directory,
-            on_progress=on_progress,
-        ) as restored:
-            reached = restored.apply(log, at_ms)
-            if settled or not log.is_doubtful:
-                if at_ms is not None and not reached and log.until_ms < at_ms:
-                    raise bases.build_not_archived_error(at_ms, log, restored.clock_ms)
-                if isinstance(group, SlotOwner) and group.slot not in restored.collect_slots():
-                    raise DamagedBackupError(
-                        f"shard {log.group} was split, but the archive lacks the new shard"
-                    )
-                restored.notes = notes
-                yield restored
-                return
-        trust, settled = _reaches_next_backup(store, bases, base, group, scratch_directory), True
+    bases = BaseBackups(known.manifests, store, group, known.notes)
+    goal = RestoreGoal(at_ms, backup, before_history)
+    replay = _ShardReplay(store, known, bases, group, goal, load, find_unreadable)
+    with ExitStack() as stack:
+        yield replay.open_best(stack, accept_partial=accept_partial)
 
 
-def _reaches_next_backup(
-    store: BackupStore,
-    bases: BaseBackups,
-    base: BackupManifest,
-    group: ShardSelector,
-    scratch_directory: Path | None,
-) -> bool:
-    """Return whether replaying the log after `base` leads to the next backup, or True if
-    unknown.
-    """
-    next_backup = bases.find_next(base)
-    if next_backup is None:
-        return True
-    with load_shard(store, base, group, scratch_directory=scratch_directory) as state:
-        return replay_and_compare(
-            state, LogAfterBackup(store, base, group), next_backup.shard(group)
-        )
+@dataclass(frozen=True, slots=True)
+class _ShardReplay:
+    """The attempts to reach one state of a shard, each from another base backup."""
+
+    store: BackupStore
+    known: KnownBackups
+    bases: BaseBackups
+    group: ShardSelector
+    goal: RestoreGoal
+    load: Callable[[BackupManifest], AbstractContextManager[RestoredShard]]
+    find_unreadable: Callable[[RestoredShard], list[str]]
+
+    def open_best(self, stack: ExitStack, *, accept_partial: bool) -> RestoredShard:
+        """Return the most complete state, whose engine stays open as long as the stack."""
+        failures: list[ClusterError] = []
+        newest: BackupManifest | None = None  # The newest backup whose state is readable.
+        lost: set[BackupChunk] = set()
+        for base in self._list_candidates():
+            if lost and lost <= set(base.chunks()):
+                continue
+            try:
+                shard = self._open(stack, base)
+            except (DamagedBackupError, NotStoredError) as error:
+                failures.append(error)
+                continue
+            if shard.shortfall is not None and newest is not None:
+                break  # An even older backup would need the same part of the log.
+            if shard.shortfall is not None and not accept_partial:
+                raise _combine([*failures, shard.shortfall])
+            if shard.shortfall is not None or not (shard.unreadable and shard.lost_bodies):
+                skipped = dict.fromkeys(map(str, failures))
+                shard.notes += [f"{each}, so the backup {base.id} was used" for each in skipped]
+                return shard
+            newest = newest or base
+            lost = set(shard.lost_bodies)
+            failures += map(DamagedBackupError, shard.lost_bodies.values())
+        if newest is None:
+            raise _combine(failures)
+        return self._open(stack, newest)
+
+    def _list_candidates(self) -> list[BackupManifest]:
+        goal = self.goal
+        if goal.before_history:
+            base = self.bases.find_before(goal.before_history)
+        else:
+            base = self.bases.find_at(goal.at_ms, goal.backup)
+        return [base] if goal.backup else [base, *self.bases.list_fallbacks(base)]
+
+    def _open(self, stack: ExitStack, base: BackupManifest) -> RestoredShard:
+        """Replay the log after one backup, in an engine that replaces the one in the stack."""
+        shard, log = self._replay(stack, base, trust=True)
+        if log.is_doubtful:
+            stack.close()
+            shard, log = self._replay(stack, base, trust=self._reaches_next_backup(base))
+        if isinstance(self.group, SlotOwner) and self.group.slot not in shard.collect_slots():
+            raise DamagedBackupError(
+                f"shard {log.group} was split, but the archive lacks the new shard"
+            )
+        shard.notes = self.known.notes
+        if shard.shortfall is not None:
+            shard.shortfall.hint = self.bases.suggest_time(self.goal.at_ms) or PARTIAL_HINT
+            shard.notes.append(f"the restore is partial: {shard.shortfall}")
+        shard.unreadable = self.find_unreadable(shard)
+        return shard
+
+    def _replay(
+        self, stack: ExitStack, base: BackupManifest, *, trust: bool
+    ) -> tuple[RestoredShard, LogAfterBackup]:
+        stack.close()  # The temporary directory needs space for only one shard.
+        shard = stack.enter_context(self.load(base))
+        pruned_ms = self.known.pruned_ms
+        log = LogAfterBackup(self.store, base, self.group, trust=trust, pruned_ms=pruned_ms)
+        if not shard.apply(log, self.goal.at_ms):
+            shard.shortfall = self.goal.find_shortfall(log, self.known, shard.clock_ms)
+        return shard, log
+
+    def _reaches_next_backup(self, base: BackupManifest) -> bool:
+        """Return whether the log after `base` leads to the next backup, or True if unknown."""
+        next_backup = self.bases.find_next(base)
+        if next_backup is None:
+            return True
+        with self.load(base) as state:
+            log = LogAfterBackup(self.store, base, self.group)
+            return replay_and_compare(state, log, next_backup.shard(self.group))
+
+
+def _combine(failures: list[ClusterError]) -> ClusterError:
+    """Return an error of the kind of the first failure that names the causes of all."""
+    causes = dict.fromkeys(map(str, failures))
+    return type(failures[0])("; ".join(causes), failures[-1].hint)
 
 
 def replay_and_compare(
@@ -254,8 +333,8 @@ def load_shard(
     """Load a shard from a backup into a temporary engine for the duration of the block.
 
     `on_pack` is called with each pack of rows before it is loaded. With `on_demand`, rows are
-    instead loaded when they are used, and bodies only by `PartialBase.load_bodies`. Raises
-    DamagedBackupError or NotStoredError.
+    instead loaded when they are used, and bodies only by `PartialBase.load_bodies`. Damaged
+    chunks of bodies are recorded in `lost_bodies`. Raises DamagedBackupError or NotStoredError.
     """
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
@@ -269,8 +348,10 @@ def load_shard(
                 partial = PartialBase(engine, store, shard, on_progress)
                 yield RestoredShard(engine, shard.group, partial, slots)
             else:
-                _install(engine, shard, iter_packs(store, shard, on_progress), on_pack)
-                yield RestoredShard(engine, shard.group, assigned=slots)
+                restored = RestoredShard(engine, shard.group, assigned=slots)
+                packs = iter_packs(store, shard, on_progress, restored.lost_bodies)
+                _install(engine, shard, packs, on_pack)
+                yield restored
         finally:
             engine.close()
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -20,8 +20,10 @@ from mailraft.accounts.shares.private_mailboxes import describe_exposure
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
+from mailraft.cluster.backup.format.archive import list_segment_names, load_head
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import SlotOwner, list_manifest_names
-from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.pack_client import PackClient
 from mailraft.cluster.backup.restoring.account import (
     AccountSnapshot,
@@ -34,13 +36,16 @@ from mailraft.cluster.backup.restoring.account_writer import (
     preview_new_account,
     write_account,
 )
-from mailraft.cluster.backup.restoring.base_backups import NotArchivedError, list_usable_backups
+from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
+from mailraft.cluster.backup.restoring.known_backups import KnownBackups
 from mailraft.cluster.backup.restoring.logins import has_saved_passwords, restore_logins
 from mailraft.cluster.backup.restoring.names import SavedNames
+from mailraft.cluster.backup.restoring.renamed import check_not_alias, suggest_other_name
 from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_shard
 from mailraft.cluster.backup.restoring.rights import SavedRights, describe_omitted_rights
-from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
+from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT
+from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource, list_unreadable
 from mailraft.cluster.backup.shard_map import find_shard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.common.concurrency import run_concurrently
@@ -65,6 +70,7 @@ __all__ = [
 CONCURRENT = 8
 # An account that a restore has created has this attribute until its logins are restored too.
 UNFINISHED_ATTRIBUTE = "mailraft.restore.logins"
+_DISPLACED_PREFIX = "replaces "
 
 ProgressCallback = Callable[[int], None]
 
@@ -104,11 +110,13 @@ async def restore_account(
     account_id: str,
     *,
     at_ms: int | None = None,
+    backup: str = "",
     into: str = "",
     mailbox: str | None = None,
     keep_new: bool = False,
     before_recovery: bool = False,
     requeue: bool = False,
+    accept_partial: bool = False,
     dry_run: bool = False,
     scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
@@ -123,6 +131,9 @@ async def restore_account(
     path, only the missing messages of that mailbox and its descendants are added. Quotas are
     ignored.
 
+    Nothing is written if the requested state is incomplete, unless `accept_partial` is set. A
+    restore that stops where the archived log happens to end implies `keep_new`.
+
     Raises AccountAbsentAtTimeError, MailboxAbsentAtTimeError, NotArchivedError, DamagedBackupError
     or MailraftError.
     """
@@ -136,10 +147,13 @@ async def restore_account(
         cluster_id,
         SlotOwner(compute_slot(account_id)),
         at_ms,
+        backup=backup,
         before_history=_get_current_history(target, cluster_id, account_id)
         if before_recovery
         else 0,
         on_demand=True,
+        accept_partial=accept_partial,
+        find_unreadable=partial(list_unreadable, account_ids=[account_id], mailbox=mailbox),
         scratch_directory=scratch_directory,
         on_progress=on_progress,
     )
@@ -147,49 +161,130 @@ async def restore_account(
         snapshot = await call_store(store, read_account, shard, account_id)
         if snapshot is None:
             message = f"account {account_id!r} did not exist at that time"
-            raise AccountAbsentAtTimeError("; ".join([message, *shard.notes]))
-        source = BackupSnapshotSource(snapshot, mailbox)
-        await call_store(store, snapshot.load)
-        same_cluster = target.map.cluster_id == cluster_id
-        live = await _find_account(target.client, name)
-        # IDs are comparable only within the same incarnation of the account.
-        same = live is not None and live.created_time_ms == snapshot.record.created_ms
-        same = same and name == account_id and same_cluster
-        policy = CopyPolicy(
-            operation=Operation.RESTORE if name == account_id else Operation.RESTORE_INTO,
-            same_account=same,
-            keep=keep_new or before_recovery or not same or mailbox is not None,
-            stay_deleted=before_recovery,
-            keep_later_changes=before_recovery,
-            requeue=requeue,
-            is_partial=mailbox is not None,
-        )
-        if live is None and dry_run:
-            result = await preview_new_account(source, name, policy, with_subjects=True)
-            return replace(result, notes=[*shard.notes, *result.notes])
-        has_logins = PASSWORDS.get_treatment(policy.operation) is not Treatment.SKIP
-        is_new, notes = live is None, []
-        live = live or await _create(
-            target, snapshot, name, above_earlier=not same_cluster, is_marked=has_logins
-        )
-        if has_logins and not dry_run and (is_new or UNFINISHED_ATTRIBUTE in live.attributes):
-            notes = await restore_logins(target.client, shard, name, resume=not is_new)
-            await _mark_logins_restored(target.client, name)
-        result = await write_account(
+            hint = await suggest_other_name(target.client, account_id)
+            raise AccountAbsentAtTimeError("; ".join([message, *shard.notes]), hint)
+        # Nobody has chosen the time at which a log ends, and no backup has the mail after it.
+        ends_with_log = at_ms is None and await call_store(store, has_archive, store, cluster_id)
+        restore = AccountRestore(
+            store,
+            cluster_id,
             target,
-            source,
-            live,
-            policy,
-            start_state=start_state,
+            mailbox=mailbox,
+            keep_new=keep_new or ends_with_log,
+            before_recovery=before_recovery,
+            requeue=requeue,
+            accept_partial=accept_partial,
             dry_run=dry_run,
             on_progress=on_progress,
         )
-        if name != account_id and forwarding_targets(to_account(account_id, snapshot.record)):
-            notes.append("forwarding is not restored into another account")
-        notes += describe_exposure(live) if result.appended else []
-        if result.mailboxes or not same:
-            notes += await call_store(store, describe_omitted_rights, snapshot)
-        return replace(result, notes=[*shard.notes, *result.notes, *notes])
+        result = await restore.write(snapshot, name, start_state)
+        is_asked_to_keep = keep_new or before_recovery or into or mailbox is not None
+        if result.kept and ends_with_log and not is_asked_to_keep:
+            result.notes.append(
+                f"{result.kept} messages are not in the archived state and were kept; only a "
+                "restore with --at expunges mail"
+            )
+        return replace(result, notes=[*shard.notes, *result.notes])
+
+
+@dataclass(frozen=True, slots=True)
+class AccountRestore:
+    """Writes accounts of a reconstructed shard. `restore_account` describes the options."""
+
+    store: BackupStore
+    cluster_id: str
+    target: RestoreTarget
+    on_progress: ProgressCallback
+    mailbox: str | None = None
+    keep_new: bool = False
+    before_recovery: bool = False
+    requeue: bool = False
+    accept_partial: bool = False
+    dry_run: bool = False
+
+    async def write(
+        self, snapshot: AccountSnapshot, name: str, start_state: str = ""
+    ) -> AccountRestoreResult:
+        """Restore a loaded snapshot into the account `name`, which is created if necessary."""
+        client = self.target.client
+        source = BackupSnapshotSource(snapshot, self.mailbox)
+        live = await _find_account(client, name)
+        policy = self._choose_policy(snapshot, name, live)
+        write = partial(write_account, self.target, source, policy=policy, start_state=start_state)
+        if live is None:
+            await check_not_alias(client, snapshot.account_id, name)
+        # A body that the backup has lost is needed only if the account lacks its message.
+        if self.dry_run or snapshot.shard.unreadable:
+            if live is None:
+                result = await preview_new_account(source, name, policy, with_subjects=True)
+            else:
+                result = await write(live, dry_run=True)
+            if not self.accept_partial:
+                _check_none_lost(result.damaged)
+        if not self.dry_run:
+            live, notes = await self._prepare_account(snapshot, name, live, policy)
+            result = await write(live, on_progress=self.on_progress)
+            result.notes += notes
+        if live is None:
+            return result
+        saved = to_account(snapshot.account_id, snapshot.record)
+        if name != snapshot.account_id and forwarding_targets(saved):
+            result.notes.append("forwarding is not restored into another account")
+        if result.appended:
+            result.notes += describe_exposure(live)
+        if result.mailboxes or not policy.same_account:
+            result.notes += await call_store(self.store, describe_omitted_rights, snapshot)
+        return result
+
+    def _choose_policy(
+        self, snapshot: AccountSnapshot, name: str, live: account_pb2.Account | None
+    ) -> CopyPolicy:
+        has_same_name = name == snapshot.account_id
+        # IDs are comparable only within the same incarnation of the account.
+        same = live is not None and live.created_time_ms == snapshot.record.created_ms
+        same = same and has_same_name and self.target.map.cluster_id == self.cluster_id
+        # A state that is earlier than the requested one is no reason to undo anything.
+        only_adds = self.before_recovery or snapshot.shard.shortfall is not None
+        return CopyPolicy(
+            operation=Operation.RESTORE if has_same_name else Operation.RESTORE_INTO,
+            same_account=same,
+            keep=self.keep_new or only_adds or not same or self.mailbox is not None,
+            stay_deleted=self.before_recovery,
+            keep_later_changes=only_adds,
+            requeue=self.requeue,
+            is_partial=self.mailbox is not None,
+        )
+
+    async def _prepare_account(
+        self,
+        snapshot: AccountSnapshot,
+        name: str,
+        live: account_pb2.Account | None,
+        policy: CopyPolicy,
+    ) -> tuple[account_pb2.Account, list[str]]:
+        """Create a missing account with its logins, and return it with notes for the operator."""
+        target = self.target
+        has_logins = PASSWORDS.get_treatment(policy.operation) is not Treatment.SKIP
+        is_moved = target.map.cluster_id != self.cluster_id
+        account = live or await _create(
+            target, snapshot, name, above_earlier=is_moved, is_marked=has_logins
+        )
+        if not has_logins or UNFINISHED_ATTRIBUTE not in account.attributes:
+            return account, []
+        notes = await restore_logins(target.client, snapshot.shard, name, resume=live is not None)
+        await _mark_logins_restored(target.client, snapshot)
+        return account, notes
+
+
+def has_archive(store: BackupStore, cluster_id: str) -> bool:
+    """Return whether a log has been archived, as opposed to single backups only."""
+    return bool(load_head(store, cluster_id) or list_segment_names(store, cluster_id))
+
+
+def _check_none_lost(problems: Sequence[str]) -> None:
+    if problems:
+        message = f"{len(problems)} messages cannot be restored; the first is of {problems[0]}"
+        raise DamagedBackupError(message, PARTIAL_HINT)
 
 
 async def restore_cluster(
@@ -201,6 +296,8 @@ async def restore_cluster(
     backup: str = "",
     requeue: bool = False,
     cold_pack_bytes: int = 0,
+    accept_partial: bool = False,
+    before_writing: Callable[[], Awaitable[object]] | None = None,
     dry_run: bool = False,
     scratch_directory: Path | None = None,
     on_progress: ProgressCallback = lambda _: None,
@@ -210,7 +307,10 @@ async def restore_cluster(
     Running it again resumes the restore. Mail that arrived in the meantime is kept, as are users'
     changes to restored mail. `backup` selects the base backup; the default is the newest suitable
     one. Unless `cold_pack_bytes` is 0, the bodies that were cold are moved to the target's cold
-    storage in packs of about that size. Raises ColdMoveError or the errors of `restore_account`.
+    storage in packs of about that size.
+
+    Unless `accept_partial` is set, all shards are read once before `before_writing` is called and
+    anything is written. Raises ColdMoveError or the errors of `restore_account`.
     """
     check_different_cluster(target, cluster_id)
     if not dry_run:
@@ -220,19 +320,37 @@ async def restore_cluster(
     totals, names, rights = ClusterRestoreResult(), SavedNames(), SavedRights()
     policy = CopyPolicy(operation=Operation.RESTORE, keep=True, stay_deleted=True, requeue=requeue)
     await call_store(store, _check_has_backup, store, cluster_id)
+    reconstruct = partial(
+        reconstruct_shard,
+        store,
+        cluster_id,
+        at_ms=at_ms,
+        backup=backup,
+        accept_partial=accept_partial,
+        find_unreadable=lambda shard: list_unreadable(shard, iter_account_ids(shard)),
+        scratch_directory=scratch_directory,
+        on_progress=on_progress,
+    )
+    if not accept_partial and not dry_run:
+        await _check_shards(store, reconstruct)
+    if before_writing is not None:
+        await before_writing()
     # Only the replay shows which shards existed at that time, and which slots each of them owned.
     remaining = set(range(SLOTS))
     while remaining:
-        reconstruction = reconstruct_shard(
-            store,
-            cluster_id,
-            SlotOwner(min(remaining)),
-            at_ms,
-            backup=backup,
-            scratch_directory=scratch_directory,
-            on_progress=on_progress,
-        )
-        async with enter_store(store, reconstruction) as shard:
+        owner = SlotOwner(min(remaining))
+        async with AsyncExitStack() as stack:
+            try:
+                shard = await stack.enter_async_context(enter_store(store, reconstruct(owner)))
+            except (DamagedBackupError, NotStoredError) as error:
+                if not accept_partial:
+                    raise
+                group, slots = await call_store(store, _find_slots, store, cluster_id, owner)
+                totals.failed.append(f"shard {group}: {error}")
+                remaining -= slots
+                continue
+            if not accept_partial:
+                _check_none_lost(shard.unreadable)
             shard.assigned = shard.collect_slots() & remaining
             remaining.difference_update(shard.assigned)
             await _restore_shard(
@@ -251,6 +369,26 @@ async def restore_cluster(
     return totals
 
 
+async def _check_shards(
+    store: BackupStore, reconstruct: Callable[[SlotOwner], AbstractContextManager[RestoredShard]]
+) -> None:
+    """Read every shard as a restore does, and raise the error that would interrupt it."""
+    remaining = set(range(SLOTS))
+    while remaining:
+        async with enter_store(store, reconstruct(SlotOwner(min(remaining)))) as shard:
+            _check_none_lost(shard.unreadable)
+            remaining -= shard.collect_slots()
+
+
+def _find_slots(store: BackupStore, cluster_id: str, owner: SlotOwner) -> tuple[int, set[int]]:
+    """Return the shard that owns a slot in the newest backup, and all of its slots."""
+    known = KnownBackups(store, cluster_id)
+    known.check_usable("")
+    shard = known.manifests[-1].shard(owner)
+    assert shard is not None, "a backup assigns every slot"
+    return shard.group, known.manifests[-1].collect_slots(shard.group)
+
+
 def check_different_cluster(target: RestoreTarget, cluster_id: str) -> None:
     """Raise ClusterError if the target is the cluster that was backed up."""
     if target.map.cluster_id == cluster_id:
@@ -267,10 +405,11 @@ def read_settings(
 
     Raises DamagedBackupError.
     """
-    usable, _ = list_usable_backups(store, cluster_id, backup=backup, wants_latest=at_ms is None)
+    known = KnownBackups(store, cluster_id)
+    known.check_usable(backup)
     manifests = [
         each
-        for each in usable
+        for each in known.manifests
         if each.id == backup or (not backup and (at_ms is None or each.began_ms <= at_ms))
     ]
     if not manifests or not manifests[-1].settings:
@@ -346,7 +485,7 @@ async def _restore_one(
         is_repeated=was_restored and not is_unfinished,
     )
     if is_unfinished:
-        await _mark_logins_restored(target.client, name)
+        await _mark_logins_restored(target.client, snapshot)
     result = await write_account(
         target,
         source,
@@ -401,8 +540,16 @@ async def _create(
     attributes = {
         key: value for key, value in saved.attributes.items() if not key.startswith(omitted)
     }
-    if is_marked and len(attributes) < limits.ATTRIBUTES_MAX:
+    if is_marked:
         attributes[UNFINISHED_ATTRIBUTE] = snapshot.account_id
+    if len(attributes) > limits.ATTRIBUTES_MAX:
+        # The marker takes the place of an application's attribute, and records its key.
+        displaced = max(
+            attributes.keys() - {UNFINISHED_ATTRIBUTE},
+            key=lambda key: (not key.startswith("mailraft."), -len(key.encode()), key),
+        )
+        del attributes[displaced]
+        attributes[UNFINISHED_ATTRIBUTE] = _DISPLACED_PREFIX + displaced
     if not above_earlier:
         return await target.client.create_account(
             name,
@@ -426,10 +573,24 @@ async def _create(
     return await target.client.get_account(name, consistency=Consistency.LINEARIZABLE)
 
 
-async def _mark_logins_restored(client: AsyncClient, name: str) -> None:
-    await update_account_record(
-        client, name, lambda each: each.attributes.pop(UNFINISHED_ATTRIBUTE, None)
-    )
+async def _mark_logins_restored(client: AsyncClient, snapshot: AccountSnapshot) -> None:
+    saved = to_account(snapshot.account_id, snapshot.record).attributes
+
+    def remove_marker(account: account_pb2.Account) -> None:
+        marker = account.attributes.pop(UNFINISHED_ATTRIBUTE, "")
+        key = marker.removeprefix(_DISPLACED_PREFIX)
+        if key != marker and key in saved and key not in account.attributes:
+            account.attributes[key] = saved[key]
+
+    await update_account_record(client, snapshot.account_id, remove_marker)
+
+
+def count_recoveries(target: RestoreTarget, cluster_id: str) -> dict[int, int]:
+    """Count the forced recoveries of each shard. Raises ClusterError for another cluster."""
+    if target.map.cluster_id != cluster_id:
+        raise ClusterError("the backup is from another cluster", "specify a time with --at instead")
+    shards = target.map.shards
+    return {each.id: count_forced_recoveries(each.configuration_version) for each in shards}
 
 
 def _get_current_history(target: RestoreTarget, cluster_id: str, account_id: str) -> int:
@@ -437,11 +598,8 @@ def _get_current_history(target: RestoreTarget, cluster_id: str, account_id: str
 
     Raises ClusterError if the target is another cluster or the shard never had a forced recovery.
     """
-    if target.map.cluster_id != cluster_id:
-        raise ClusterError("the backup is from another cluster", "specify a time with --at instead")
     group = find_shard(target.map, account_id)
-    shard = next(each for each in target.map.shards if each.id == group)
-    history = count_forced_recoveries(shard.configuration_version)
+    history = count_recoveries(target, cluster_id)[group]
     if not history:
         raise ClusterError(
             f"shard {group} never had a forced recovery", "specify a time with --at instead"
@@ -451,4 +609,5 @@ def _get_current_history(target: RestoreTarget, cluster_id: str, account_id: str
 
 def _check_has_backup(store: BackupStore, cluster_id: str) -> None:
     if not list_manifest_names(store, cluster_id):
+        KnownBackups(store, cluster_id).check_usable("")
         raise NotArchivedError(f"no backup of cluster {cluster_id}", "see: mailraft backup list")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 
 from mailraft.accounts.copy.index import PAGE_ROWS, CopyIndex
@@ -12,7 +12,8 @@ from mailraft.accounts.queue.entries import now_ms
 from mailraft.client import paths
 from mailraft.client.calls import INBOX_ID
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_document
+from mailraft.cluster.backup.restoring.account import AccountSnapshot, read_account, read_document
+from mailraft.cluster.backup.restoring.replay import RestoredShard
 from mailraft.cluster.errors import ClusterError, ExitCode
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.mailstore.queries.documents import scan_documents
@@ -96,6 +97,14 @@ class BackupSnapshotSource:
         """Return the stored record of one of the messages."""
         return self.snapshot.read_message(tokens.parse_message_id(message.id))
 
+    def describe_damage(self, record: record_pb2.MessageRecord) -> str:
+        """Read the body of a message, and return why that failed, or "" if it is intact."""
+        try:
+            self.snapshot.read_raw(record)
+        except DamagedBackupError as error:
+            return f"{self.snapshot.account_id}, message {record.message}: {error}"
+        return ""
+
     async def read_small_bodies(self, messages: Sequence[message_pb2.Message]) -> dict[str, bytes]:
         return {}  # A snapshot is local, so there are no calls to save.
 
@@ -122,6 +131,27 @@ class BackupSnapshotSource:
     @cached_property
     def _documents(self) -> dict[str, record_pb2.DocumentRecord]:
         return dict(scan_documents(self.snapshot.shard.view, self.snapshot.account_id, now_ms()))
+
+
+def list_unreadable(
+    shard: RestoredShard, account_ids: Iterable[str], mailbox: str | None = None
+) -> list[str]:
+    """Load and read all that a restore of some accounts needs, and describe each lost message.
+
+    Raises DamagedBackupError or NotStoredError if anything other than a body is unreadable.
+    """
+    problems: list[str] = []
+    for snapshot in filter(None, (read_account(shard, each) for each in account_ids)):
+        try:
+            source = BackupSnapshotSource(snapshot, mailbox)
+        except MailboxAbsentAtTimeError:
+            continue  # The restore reports this, unless the log has ended too soon.
+        snapshot.load(record for _, record in source.iter_messages())
+        for name, record in scan_documents(shard.view, snapshot.account_id, now_ms()):
+            read_document(snapshot, name, record)
+        records = (record for _, record in source.iter_messages())
+        problems += filter(None, map(source.describe_damage, records))
+    return problems
 
 
 def _find_mailbox(mailboxes: Sequence[mailbox_pb2.Mailbox], path: str) -> mailbox_pb2.Mailbox:

@@ -29,7 +29,11 @@ from mailraft.cluster.errors import ExitCode
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
+    from mailraft.cluster.backup.coverage import StoreCoverage
     from mailraft.cluster.backup.format.manifest import BackupManifest
+
+# `backup list` verifies the checksums of files up to this total size, and the presence of all.
+LIST_READ_BYTES = 64 * 1024 * 1024
 
 
 def list_(
@@ -38,26 +42,35 @@ def list_(
     key_file: KeyFileOption = None,
     output: OutputOption = Output.TABLE,
 ) -> None:
-    """List backups and show how far the log is archived.
+    """List the backups, the times that can be restored, and each gap.
+
+    Checks that all files are present, but reads only the newest. Exits with status 1 if a file is
+    missing or damaged.
 
     Example: mailraft backup list --store /srv/backup
     """
-    from mailraft.cluster.backup.format.archive import read_head
-    from mailraft.cluster.backup.format.manifest import (
-        describe_skipped_manifest,
-        list_intact_backups,
-    )
+    from mailraft.cluster.backup.coverage import compute_coverage
+    from mailraft.cluster.backup.inventory import StoreInventory
     from mailraft.cluster.cli.describe import format_size
 
     with report_errors(output):
         backup_store, cluster_id = open_store(store, of, key_file)
-        manifests, damaged = list_intact_backups(backup_store, cluster_id)
-        heads = read_head(backup_store, cluster_id)
-    until_ms = min((each.time_ms for each in heads.values()), default=0)
+        inventory = StoreInventory(backup_store, cluster_id)
+        unread = inventory.read_files(LIST_READ_BYTES)
+        coverage = compute_coverage(inventory)
+    manifests = inventory.backups.manifests
+    problems = list(inventory.damaged.values())
+    problems += coverage.list_problems(problems)
+    until_ms = min((each.time_ms for each in inventory.head.values()), default=0)
+    # The archive counts only as far as it can be restored.
+    until_ms = min(until_ms, coverage.ranges[-1].until_ms if coverage.ranges else 0)
     document = {
         "cluster": cluster_id,
         "archived_until_ms": until_ms,
         "backups": [manifest_to_json(each) for each in manifests],
+        "coverage": asdict(coverage),
+        "problems": problems,
+        "unread_files": unread,
     }
     rows = [
         (
@@ -75,10 +88,13 @@ def list_(
     headers = ("BACKUP", "STARTED", "SHARDS", "ACCOUNTS", "MESSAGES", "BYTES", "NEW", "PARENT")
     emit(output, document, headers, rows)
     if output is Output.TABLE:
+        _print_coverage(coverage)
+        if unread:
+            print_text(f"{unread} files were not read; `mailraft backup verify` reads all")
         typer.echo(f"archived until {format_time(until_ms) if until_ms else '-'}")
-    for name in damaged:
-        print_text(describe_skipped_manifest(name), err=True)
-    if damaged:
+    for problem in problems:
+        print_text(problem, err=True)
+    if problems:
         raise typer.Exit(ExitCode.FAILED)
 
 
@@ -96,7 +112,8 @@ def verify(
     """Check that every backup can be restored.
 
     Reads all data, and restores each shard of each backup into a temporary directory together with
-    the archived log that follows it. Lists any problems and then exits with status 1.
+    the archived log that follows it. Shows the times that can be restored and each gap. Lists any
+    problems and then exits with status 1.
 
     Example: mailraft backup verify --store /srv/backup
     """
@@ -123,9 +140,18 @@ def verify(
         f"in {time.monotonic() - start_s:.1f} s"
     )
     print_result(output, line, asdict(result))
+    if output is Output.TABLE:
+        _print_coverage(result.coverage)
     if result.problems:
         message = f"{len(result.problems)} problems were found"
         fail(output, "BACKUP_DAMAGED", message, "they are listed above", ExitCode.FAILED)
+
+
+def _print_coverage(coverage: StoreCoverage) -> None:
+    for each in coverage.ranges:
+        print_text(f"restorable from {format_time(each.from_ms)} to {format_time(each.until_ms)}")
+    for shards, gap in coverage.merge_gaps():
+        print_text(f"gap in {' '.join(f's{each}' for each in shards)} {gap.describe()}")
 
 
 def manifest_to_json(manifest: BackupManifest) -> dict[str, object]:

@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -21,7 +22,6 @@ from mailraft.cluster.cli.backup.options import (
     open_store,
 )
 from mailraft.cluster.cli.mail import references
-from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import Output, fail, print_text
 from mailraft.cluster.cli.quantities import parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
@@ -29,7 +29,9 @@ from mailraft.cluster.errors import ExitCode
 from mailraft.common.progress import show_progress
 
 if TYPE_CHECKING:
+    from mailraft.cluster.backup.restoring.account_writer import AccountRestoreResult
     from mailraft.cluster.backup.restoring.preview import MailboxPreview
+    from mailraft.cluster.backup.restoring.recovery import RecoveryRestoreResult
     from mailraft.cluster.backup.restoring.restore import RestoreTarget
     from mailraft.v1 import admin_pb2
 
@@ -51,6 +53,16 @@ AtOption = Annotated[
         show_default=False,
     ),
 ]
+BackupOption = Annotated[
+    str, typer.Option("--backup", metavar="ID", help="Start from this backup.")
+]
+AcceptPartialOption = Annotated[
+    bool,
+    typer.Option(
+        "--accept-partial",
+        help="If the store is damaged or has a gap, restore what remains instead of nothing.",
+    ),
+]
 RequeueOption = Annotated[
     bool,
     typer.Option(
@@ -65,9 +77,15 @@ RequeueOption = Annotated[
 @admin_command
 async def restore_account(
     session: CommandSession,
-    account: AccountArgument,
     store: StoreOption,
+    accounts: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="ACCOUNT...", help="The account, or several with --before-recovery."
+        ),
+    ] = None,
     at: AtOption = None,
+    backup: BackupOption = "",
     into: Annotated[
         str,
         typer.Option(
@@ -93,7 +111,11 @@ async def restore_account(
             help="Restore only the data that `mailraft unsafe recover` lost.",
         ),
     ] = False,
+    all_accounts: Annotated[
+        bool, typer.Option("--all", help="With --before-recovery, restore every account.")
+    ] = False,
     requeue: RequeueOption = False,
+    accept_partial: AcceptPartialOption = False,
     of: ClusterIdOption = "",
     key_file: KeyFileOption = None,
     scratch: ScratchOption = None,
@@ -109,17 +131,42 @@ async def restore_account(
     added, and nothing else changes. Quotas do not limit what is restored. A dry run lists the
     mailboxes, and the first subjects of the messages that each would get.
 
+    Without --at, a restore from a store with an archived log implies --keep-new. If the store
+    cannot supply the requested state, nothing is changed.
+
     Example: mailraft restore account alice --store /srv/backup
     """
-    from mailraft.cluster.backup.restoring import restore
+    from mailraft.cluster.backup.restoring import recovery, restore
 
-    if before_recovery and at is not None:
-        raise typer.BadParameter("--before-recovery and --at cannot be combined")
+    if all_accounts == bool(accounts):
+        raise typer.BadParameter("specify either ACCOUNT or --all")
+    account = accounts[0] if accounts and len(accounts) == 1 else None
+    if account is None and (not before_recovery or into or mailbox is not None):
+        raise typer.BadParameter(
+            "several accounts need --before-recovery, and allow neither --into nor --mailbox"
+        )
+    if before_recovery and (at is not None or backup):
+        raise typer.BadParameter("--before-recovery cannot be combined with --at or --backup")
     if mailbox is not None and requeue:
         raise typer.BadParameter("--mailbox and --requeue cannot be combined")
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
     async with _open_target(session) as target:
+        if account is None:
+            with show_progress("restoring", 0) as bar:
+                results = await recovery.restore_lost_mail(
+                    backup_store,
+                    cluster_id,
+                    target,
+                    accounts or None,
+                    requeue=requeue,
+                    accept_partial=accept_partial,
+                    dry_run=dry_run,
+                    scratch_directory=scratch,
+                    on_progress=bar.advance,
+                )
+            _report_accounts(session, results, dry_run=dry_run)
+            return
         await references.warn_if_new(session, into or account)
         with show_progress("restoring", 0) as bar:
             result = await restore.restore_account(
@@ -128,6 +175,8 @@ async def restore_account(
                 target,
                 account,
                 at_ms=at,
+                backup=backup,
+                accept_partial=accept_partial,
                 into=into,
                 mailbox=mailbox,
                 keep_new=keep_new,
@@ -137,16 +186,7 @@ async def restore_account(
                 scratch_directory=scratch,
                 on_progress=bar.advance,
             )
-    line = (
-        f"restored {result.account_id} messages={result.messages} appended={result.appended}"
-        f" changed={result.changed} expunged={result.expunged} kept={result.kept}"
-        f" mailboxes={result.mailboxes}"
-    )
-    line += _format_counts(documents=result.documents, requeued=result.requeued)
-    if result.left:
-        line += (
-            f" left={len(result.left)} (newer mailboxes that were kept because they received mail)"
-        )
+    line = _format_account(result)
     line += f" in {time.monotonic() - start_s:.1f} s"
     session.print_result(line, asdict(result), dry=dry_run)
     if session.output is Output.TABLE:
@@ -168,9 +208,8 @@ async def restore_cluster(
     session: CommandSession,
     store: StoreOption,
     at: AtOption = None,
-    backup: Annotated[
-        str, typer.Option("--backup", metavar="ID", help="Start from this backup.")
-    ] = "",
+    backup: BackupOption = "",
+    accept_partial: AcceptPartialOption = False,
     requeue: RequeueOption = False,
     keep_local: Annotated[
         bool,
@@ -189,7 +228,8 @@ async def restore_cluster(
     The cluster may differ in size from the original. Cluster settings (`mailraft settings get`) are
     restored too. If the restore is interrupted, run it again to resume. Clients may use the new
     cluster during the restore, and their changes are kept. If the nodes have a bucket, the bodies
-    that were cold are moved to it during the restore.
+    that were cold are moved to it during the restore. The backup is first read completely, and
+    nothing is changed if it cannot supply the requested state.
 
     Example: mailraft restore cluster --store /srv/backup
     """
@@ -206,10 +246,10 @@ async def restore_cluster(
             restore.read_settings, backup_store, cluster_id, at_ms=at, backup=backup
         )
         uses_bucket = not keep_local and await _has_bucket(session, target)
-        changed, pack_bytes = await _restore_settings(
-            session, settings, uses_bucket=uses_bucket, dry_run=dry_run
-        )
-        with show_progress("restoring", 2 * manifests[-1].size_bytes if manifests else 0) as bar:
+        restore_settings = partial(_restore_settings, session, settings, uses_bucket=uses_bucket)
+        changed, pack_bytes = await restore_settings(dry_run=True)
+        # The backup is checked, read again, and written.
+        with show_progress("restoring", 3 * manifests[-1].size_bytes if manifests else 0) as bar:
             result = await restore.restore_cluster(
                 backup_store,
                 cluster_id,
@@ -218,6 +258,8 @@ async def restore_cluster(
                 backup=backup,
                 requeue=requeue,
                 cold_pack_bytes=pack_bytes,
+                accept_partial=accept_partial,
+                before_writing=partial(restore_settings, dry_run=dry_run),
                 dry_run=dry_run,
                 scratch_directory=scratch,
                 on_progress=bar.advance,
@@ -240,6 +282,37 @@ async def restore_cluster(
 
 
 app.command("packs")(packs.restore_packs)
+
+
+def _format_account(result: AccountRestoreResult) -> str:
+    line = (
+        f"restored {result.account_id} messages={result.messages} appended={result.appended}"
+        f" changed={result.changed} expunged={result.expunged} kept={result.kept}"
+        f" mailboxes={result.mailboxes}"
+    )
+    line += _format_counts(documents=result.documents, requeued=result.requeued)
+    if result.left:
+        line += (
+            f" left={len(result.left)} (newer mailboxes that were kept because they received mail)"
+        )
+    return line
+
+
+def _report_accounts(
+    session: CommandSession, result: RecoveryRestoreResult, *, dry_run: bool
+) -> None:
+    """Print the totals of a restore of several accounts, and a line for each that has changed."""
+    appended = sum(each.appended for each in result.accounts)
+    line = f"restored accounts={len(result.accounts)} appended={appended}"
+    session.print_result(line, asdict(result), dry=dry_run)
+    lines = []
+    problems = list(result.failed)
+    for each in result.accounts:
+        if each.appended or each.changed or each.mailboxes or each.documents:
+            lines.append(_format_account(each))
+        lines += [f"{each.account_id}: {note}" for note in each.notes]
+        problems += each.damaged
+    _report_problems(session, [*lines, *result.notes], problems)
 
 
 def _print_preview(mailboxes: list[MailboxPreview]) -> None:

@@ -44,7 +44,7 @@ def test_list_shows_backups_and_the_end_of_the_archive(directory: Path) -> None:
     """`backup list` shows the backups and how far the log is archived, as a table and as JSON."""
     result = run("backup", "list", "--store", str(directory))
     lines = result.stdout.splitlines()
-    assert [line.split()[0] for line in lines] == ["BACKUP", "b-1", "b-2", "archived"]
+    assert [line.split()[0] for line in lines] == ["BACKUP", "b-1", "b-2", "restorable", "archived"]
     assert lines[-1] == "archived until 2027-01-15T08:00:00Z"
     reported = json.loads(run("backup", "list", "--store", str(directory), "-o", "json").stdout)
     assert [each["parent"] for each in reported["backups"]] == ["", "b-1"]
