@@ -69,6 +69,7 @@ ARGUMENTS = {
     "doctor": "--only delivery --only settings",
     "node add": "n4 127.0.0.1:1 --write-config n4",
     "node drain": "n3",
+    "node set-weight": "n3 2",
     "node undrain": "n3",
     "node decommission": "n3",
     "node remove": "n3 --force",

@@ -89,7 +89,13 @@ class FakeCluster:
         self.all_jobs.insert(0, build_job(job_pb2.JobSpec(decommission=decommission)))
         return cluster_pb2.Node(id=node)
 
+    async def set_weight(self, node: int, milli: int, *, validate: bool) -> cluster_pb2.Node:
+        self._record("weight", (node, milli), validate=validate)
+        return cluster_pb2.Node(id=node, name=f"n{node}", weight_milli=milli)
+
     async def split(self, shard: int, *, validate: bool = False) -> job_pb2.Job:
+        if self.conflict:
+            raise errors.JobConflictError("the shard has another job")
         self._record("split", shard, validate=validate)
         spec = job_pb2.SplitSpec(shard=shard, split_slot=99, child_shard=9)
         return build_job(job_pb2.JobSpec(split=spec))
@@ -166,6 +172,23 @@ def run_for_lines(*words: str) -> list[str]:
     result = run(*words)
     assert result.exit_code == ExitCode.OK, result.output
     return result.stdout.splitlines()
+
+
+def test_a_repeated_split_reports_the_running_job(fake: FakeCluster) -> None:
+    """Any other conflict remains an error."""
+    fake.conflict = True
+    spec = job_pb2.SplitSpec(shard=1, split_slot=99, child_shard=9)
+    fake.all_jobs.append(build_job(job_pb2.JobSpec(split=spec), 7))
+    assert run_for_lines("shard", "split", "s1")[0].endswith("is already running: job j7")
+    assert run("shard", "split", "s2").exit_code != ExitCode.OK
+
+
+def test_only_a_valid_weight_is_sent(fake: FakeCluster) -> None:
+    """The weight is sent in thousandths."""
+    for weight in ("0", "101", "nan"):
+        assert "WEIGHT" in run("node", "set-weight", "n3", weight).output
+    assert run_for_lines("node", "set-weight", "n3", "0.5") == ["n3 weight 1→0.5"]
+    assert fake.changed == [("weight", (3, 500))]
 
 
 def test_a_split_is_waited_for_on_request(fake: FakeCluster) -> None:

@@ -1,0 +1,162 @@
+"""A node stops every kind of copy before it fills the disk, and continues when there is space."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from mailraft.internal.v1 import control_pb2, raft_pb2, snapshot_pb2
+from mailraft.node.admin.replica_sizes import estimate_replica_sizes
+from mailraft.node.common.interfaces import Configuration, replica_id
+from mailraft.node.common.metrics import NodeMetrics
+from mailraft.node.common.throttle import BackgroundBudget, Throttle
+from mailraft.node.consensus.compaction import CompactionLimits
+from mailraft.node.consensus.host import RaftHost
+from mailraft.node.consensus.messages import FrameReceived
+from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.engine.backend import DiskUsage
+from mailraft.node.engine.store import NodeStore
+from mailraft.node.peers import snapshot_sender
+from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
+from mailraft.node.recovery.copy_import import import_copy
+from mailraft.node.repair import copy_reader
+from mailraft.node.runtime.copy_space import CopySpaceError
+from mailraft.node.runtime.loop import Runtime, now_s
+from mailraft.node.runtime.splitter import Splitter
+from three_nodes import SHARD, ThreeNodes, wait_until
+
+MIB = 1 << 20
+LOCAL = replica_id(1, 1)
+LEADER = replica_id(2, 1)
+VOTING = 1
+LEARNING = 2
+
+
+def set_free_space(store, free_mib):
+    """Put a store on a disk of 1,000 MiB, whose reserve is 100 MiB."""
+    store.disk_usage = lambda: DiskUsage(1_000 * MIB, free_mib * MIB)
+
+
+@pytest.fixture
+async def runtime(tmp_path):
+    """Yield the runtime of a node that is a voter of one shard and a learner of another."""
+    store = NodeStore.open(tmp_path, cluster_id="test", node=1)
+    store.create_group(VOTING, LOCAL, Configuration(1, (LOCAL, LEADER)))
+    store.create_group(LEARNING, LOCAL, Configuration(1, (LEADER,), (LOCAL,)))
+    host = RaftHost(1, seed=1)
+    for group in (VOTING, LEARNING):
+        host.add_group(now_s(), group, store.load(group), store.log(group))
+    result = Runtime(store, host, RaftSettings(), NodeMetrics(CollectorRegistry()))
+    yield result
+    result.close()
+    store.close()
+
+
+@pytest.mark.parametrize(
+    ("group", "commit_index", "free_mib", "kept"),
+    [
+        (LEARNING, 9, 200, 3),
+        (LEARNING, 9, 128, 1),
+        (VOTING, 9, 50, 3),
+        (VOTING, 9, 20, 0),
+        (VOTING, 1, 20, 3),
+    ],
+)
+async def test_a_catch_up_stops_where_it_no_longer_fits(
+    runtime, group, commit_index, free_mib, kept
+):
+    """The appends of one step count together, and a voter may use most of the reserve."""
+    set_free_space(runtime.store, free_mib)
+    append = {
+        "prev_log_index": 1,
+        "commit_index": commit_index,
+        "entries": [{"bodies": [bytes(MIB)]}],
+    }
+    frame = raft_pb2.ExchangeRequest(envelopes=[{"group": group, "append_entries": append}] * 3)
+    runtime.submit(FrameReceived(2, 1, frame))
+    runtime._step()
+    assert len(frame.envelopes) == kept
+
+
+async def test_two_snapshots_are_not_promised_the_same_space(runtime):
+    """The second is refused before any of it is sent."""
+    set_free_space(runtime.store, 275)
+    receiver = SnapshotReceiver(None, runtime)
+    receiver._begin(snapshot_pb2.SnapshotOffer(group=VOTING, size_bytes=100 * MIB))
+    with pytest.raises(CopySpaceError, match=r"shard 2 needs at least 50\.0 MiB more"):
+        receiver._begin(snapshot_pb2.SnapshotOffer(group=LEARNING, size_bytes=100 * MIB))
+
+
+async def test_a_full_voter_accepts_a_snapshot_that_frees_space(runtime):
+    """It could otherwise never learn that the mail on its disk was deleted."""
+    set_free_space(runtime.store, 90)
+    runtime.copy_space.set_replica_sizes({VOTING: 40 * MIB})
+    receiver = SnapshotReceiver(None, runtime)
+    with pytest.raises(CopySpaceError):
+        receiver._begin(snapshot_pb2.SnapshotOffer(group=VOTING, size_bytes=50 * MIB))
+    assert receiver._begin(snapshot_pb2.SnapshotOffer(group=VOTING, size_bytes=30 * MIB))
+
+
+async def test_a_fork_waits_until_all_of_it_fits(runtime):
+    """The disk is not full, and has space for the next step."""
+    splitter = Splitter(None, runtime, Throttle(BackgroundBudget()), stamp_ms=int)
+    runtime.store.forks.begin(VOTING, 3, token=1)
+    runtime.copy_space.set_replica_sizes({VOTING: 100 * MIB})
+    for free_mib, has_begun in ((200, False), (250, True)):
+        set_free_space(runtime.store, free_mib)
+        await splitter._copy(VOTING)
+        assert bool(runtime.store.forks.by_parent[VOTING].copied_families) == has_begun
+
+
+async def test_a_recovery_import_that_does_not_fit_is_deleted(runtime):
+    """Its generation is marked, so that the disk space is reclaimed."""
+
+    async def read_frames():
+        yield copy_reader.PACK, bytes(2 * MIB)
+
+    set_free_space(runtime.store, 126)
+    with pytest.raises(CopySpaceError):
+        await import_copy(runtime, VOTING, read_frames(), (1, 1))
+    assert runtime.store.list_dropped()
+
+
+def test_the_estimate_omits_cold_mail_garbage_and_partial_copies():
+    """Both shards have the same amount of mail, of which one keeps a quarter on the disk."""
+    report = control_pb2.ReportResponse(disk_used_bytes=9_000, disk_live_bytes=550)
+    report.replicas.add(group=1, size_bytes=800, cold_bytes=300)
+    report.replicas.add(group=2, size_bytes=800, fork_copied_bytes=50)
+    report.replicas.add(group=3, replica_id=replica_id(1, 1, witness=True))
+    assert estimate_replica_sizes(report) == {1: 100, 2: 400, 3: 0}
+
+
+@pytest.mark.slow
+async def test_a_snapshot_of_unknown_size_is_abandoned_and_repeated(tmp_path, monkeypatch):
+    """The receiver deletes the part that has arrived, and refuses retries until it has space."""
+    monkeypatch.setattr(snapshot_sender, "RETRY_WITHOUT_SPACE_S", 0.1)
+    limits = CompactionLimits(entries_max=8, follower_bytes_max=1_000)
+    nodes = ThreeNodes(tmp_path, RaftSettings(compaction=limits))
+    try:
+        for number in (1, 2, 3):
+            await nodes.start(number)
+        async with nodes.client() as mail:
+            await mail.create_account("alice")
+            await wait_until(nodes.is_converged)
+            await nodes.stop(3)
+            for seed in range(40):
+                await mail.deliver(b"\r\n" + Random(seed).randbytes(100_000), to=["alice"])
+        await nodes.start(3)
+        receiver = nodes.running[3]._snapshot_receiver
+        store = nodes.store(3)
+        store.disk_usage = lambda: DiskUsage(
+            1_000 * MIB, 127 * MIB - sum(e.received_bytes for e in receiver._receiving.values())
+        )
+        await wait_until(lambda: sum(each.failed for each in nodes.metrics()) >= 4)
+        assert not receiver._receiving
+        assert store._state(SHARD).metadata.reserved_generation == store.generation(SHARD) + 1
+        set_free_space(store, 500)
+        await wait_until(nodes.is_converged)
+    finally:
+        for number in list(nodes.running):
+            await nodes.stop(number)
