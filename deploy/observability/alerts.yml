@@ -58,6 +58,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of its disk is free"
 
+      - alert: MailraftWaitingForSpace
+        expr: max(mailraft_shards_waiting_for_space) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "copies of {{ $value }} shards wait for disk space"
+
+      - alert: MailraftNoSpareSpace
+        expr: max(mailraft_shards_without_spare_space) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "after the loss of a node, {{ $value }} replicas would not fit on the other disks"
+
       - alert: MailraftWitnessLogGrowing
         expr: sum by (instance) (min_over_time(mailraft_shard_witness_retained_entries[5m])) > 1000
         for: 5m

@@ -25,6 +25,23 @@ tests:
         alertname: MailraftShardWithoutLeader
         exp_alerts: []
 
+  - name: the controller lacks disk space for copies
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_shards_waiting_for_space{instance="n1"}', values: "2x20"}
+      - {series: 'mailraft_shards_without_spare_space{instance="n1"}', values: "2x20"}
+    alert_rule_test:
+      - eval_time: 16m
+        alertname: MailraftWaitingForSpace
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "copies of 2 shards wait for disk space"}
+      - eval_time: 16m
+        alertname: MailraftNoSpareSpace
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "after the loss of a node, 2 replicas would not fit on the other disks"}
+
   - name: one witness keeps a growing log, another discards its entries
     interval: 1m
     input_series:
