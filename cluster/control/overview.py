@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
 from mailraft.cluster.control import voters
+from mailraft.cluster.control.backup_alarms import iter_backup_problems
 from mailraft.cluster.control.clock_alarms import iter_clock_alarms
 from mailraft.cluster.control.disk_alarms import iter_space_alarms
 from mailraft.cluster.control.moves import is_caught_up
@@ -171,6 +172,8 @@ def _iter_alarms(
     )
     yield from iter_space_alarms(observed)
     yield from iter_clock_alarms(observed)
+    for kind, groups, problem in iter_backup_problems(observed):
+        yield from _iter_shard_alarms(kind, _WARNING, groups, problem)
     differing = {
         (each.group, replica)
         for report in observed.reports.values()

@@ -128,6 +128,33 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft node list",),
         "docs/alerts.md#mailraftwitnessloggrowing",
     ),
+    "backup-behind": AlarmRunbook(
+        "Start the backup service, or restore its access to the store and the nodes. If you have "
+        "removed the service, clear its alarms.",
+        ("mailraft backup clear-alarms --dry-run",),
+        "docs/backup.md#alarms",
+    ),
+    "backup-gap": AlarmRunbook(
+        "Wait for the base backup that the backup service takes, and check its log if none follows.",
+        ("mailraft backup list --store STORE",),
+        "docs/backup.md#alarms",
+    ),
+    "backup-damaged": AlarmRunbook(
+        "Check the disk or the bucket of the backup store. Restore the files from a copy of the "
+        "store, or prune the backups that need them.",
+        ("mailraft backup verify --store STORE",),
+        "docs/backup.md#alarms",
+    ),
+    "backup-failed": AlarmRunbook(
+        "Remove the cause that the alarm names. The backup service tries again by itself.",
+        ("mailraft cluster status",),
+        "docs/backup.md#alarms",
+    ),
+    "backup-prune-blocked": AlarmRunbook(
+        "Remove the cause that the alarm names, before the backup store fills up.",
+        ("mailraft backup prune --store STORE --keep 14 --dry-run",),
+        "docs/backup.md#alarms",
+    ),
     "cold-unavailable": _COLD,
     "cold-stalled": _COLD,
     "cold-shared": AlarmRunbook(

@@ -35,7 +35,11 @@ async def test_requests_share_one_bounded_query(monkeypatch: pytest.MonkeyPatch)
 
 def test_every_alarm_has_a_runbook() -> None:
     """The table has exactly the kinds of alarms that the controller and the fallback raise."""
-    files = ("cluster/control/overview.py", "cluster/ops/status.py")
+    files = (
+        "cluster/control/overview.py",
+        "cluster/control/backup_alarms.py",
+        "cluster/ops/status.py",
+    )
     source = "".join((ROOT / each).read_text() for each in files)
     kinds = re.findall(r'(?:alarms?\(|yield \(?|id=f?)\s*"([a-z-]+)["/]', source)
     assert {*kinds, NO_RESPONSE} == RUNBOOKS.keys()
