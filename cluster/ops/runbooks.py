@@ -135,7 +135,7 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         "docs/backup.md#alarms",
     ),
     "backup-gap": AlarmRunbook(
-        "Wait for the base backup that the backup service takes, and check its log if none follows.",
+        "Wait for the base backup that the service takes, and check its log if none follows.",
         ("mailraft backup list --store STORE",),
         "docs/backup.md#alarms",
     ),
