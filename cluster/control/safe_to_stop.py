@@ -89,6 +89,10 @@ def _list_configurations(observed: ClusterObservation, group: GroupId) -> list[S
             return configurations
     if (mapped := observed.group(group)) is not None:
         configurations.append(voters.list_voters(mapped))
+        for voter in voters.list_voters(mapped):  # The map records a change only afterwards.
+            report = voters.find_report(observed, group, voter)
+            if report is not None and report.configuration.version > mapped.configuration_version:
+                configurations.append(report.configuration.voters)
     return configurations
 
 
@@ -120,7 +124,7 @@ class _GroupCheck:
         problems = {each: self._find_problem(each) for each in self._others}
         healthy = [each for each, problem in problems.items() if problem is None]
         candidates = self._list_candidates(healthy)
-        has_leader = self._later.find_leader(self._group) is not None
+        has_leader = self._has_leader(healthy)
         if has_leader and self._can_elect(candidates, healthy, is_proven=True):
             return None
         if has_leader and self._can_elect(candidates, healthy, is_proven=False):
@@ -137,12 +141,19 @@ class _GroupCheck:
             for one, other in itertools.combinations(healthy, 2)
             if voters.is_link_down(self._later, one, other)
         ]
-        if not candidates:
+        if not candidates and len(healthy) >= self._majority:
             causes += [f"{self._get_name(each)} {self._explain_unfit(each)}" for each in healthy]
         kind = admin_pb2.STOP_OBSTACLE_KIND_NO_QUORUM
         if self._is_unavailable():
             kind = admin_pb2.STOP_OBSTACLE_KIND_UNAVAILABLE
         return self._build_obstacle(kind, causes or ["no leader responds"])
+
+    def _has_leader(self, healthy: Sequence[ReplicaId]) -> bool:
+        """Return whether a leader responds, or a voter follows the node that is to be stopped."""
+        reports = (voters.find_report(self._later, self._group, each) for each in healthy)
+        return self._later.find_leader(self._group) is not None or any(
+            each is not None and get_node_number(each.leader) == self._node for each in reports
+        )
 
     def _find_problem(self, voter: ReplicaId) -> voters.VoterProblem | None:
         if problem := voters.find_voting_problem(self._later, self._group, voter):

@@ -16,11 +16,11 @@ from mailraft.cluster.local.cluster import LocalCluster
 ACCOUNTS = [f"user-{number}" for number in range(8)]
 
 
-async def check(cluster: LocalCluster, subcommand: str) -> tuple[int | None, Any]:
+async def check(cluster: LocalCluster, *words: str) -> tuple[int | None, Any]:
     """Run a `mailraft check` subcommand and return its exit status and JSON output."""
     server = ("--server", cluster.router_address, "--certs", str(cluster.certs_folder))
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "mailraft.cluster.cli", "check", subcommand, *server, "-o", "json"),
+        *(sys.executable, "-m", "mailraft.cluster.cli", "check", *words, *server, "-o", "json"),
         stdout=asyncio.subprocess.PIPE,
     )
     output, _ = await asyncio.wait_for(process.communicate(), 60.0)
@@ -30,7 +30,7 @@ async def check(cluster: LocalCluster, subcommand: str) -> tuple[int | None, Any
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 async def test_checks_hold_under_writes(cluster: LocalCluster, client: AsyncClient) -> None:
-    """The hash and blob checks pass during writes, and the hash check names a node that is down."""
+    """The checks pass during writes, and name a node that is down."""
     for account in ACCOUNTS:
         await client.create_account(account)
 
@@ -56,7 +56,16 @@ async def test_checks_hold_under_writes(cluster: LocalCluster, client: AsyncClie
             writer.cancel()
         with suppress(asyncio.CancelledError):
             await asyncio.gather(*writers)
+    status, report = await check(cluster, "safe-to-stop", "3", "--wait", "30")
+    assert (status, report["status"], report["obstacles"]) == (0, "OK", [])
     cluster.kill(3)
+    status, report = await check(cluster, "safe-to-stop", "2")
+    assert (status, report["status"]) == (1, "UNSAFE")
+    assert report["obstacles"][0] == {
+        "shard": 0,
+        "kind": "no-quorum",
+        "cause": "n3 does not respond",
+    }
     status, report = await check(cluster, "hash")
     assert (status, report["status"]) == (3, "INCOMPLETE")
     name = next(node.name for node in cluster.map.nodes if node.id == 3)

@@ -115,6 +115,7 @@ def test_a_leader_that_only_the_controller_cannot_reach() -> None:
     observed = with_silent_node(make_cluster(), 1)
     break_link(observed, 2, 1)
     assert list_alarms(observed) == ["under-replicated", "node-silent/1", "link-down/2"]
+    assert list_causes(observed, 1) == []
     break_link(observed, 3, 1)
     assert list_alarms(observed) == ["no-leader", "under-replicated", "node-silent/1"]
 
