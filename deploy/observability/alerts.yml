@@ -30,6 +30,20 @@ groups:
         annotations:
           summary: "node {{ $labels.node }} is {{ $value }} log entries behind on shard {{ $labels.shard }}"
 
+      - alert: MailraftLinkDown
+        expr: max by (node) (mailraft_peer_link_up == bool 0) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "node {{ $labels.node }} does not acknowledge the heartbeats of a peer"
+
+      - alert: MailraftReplicaNotVoting
+        expr: mailraft_replicas_not_voting > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.instance }} cannot vote"
+
       - alert: MailraftApplyBehind
         expr: max by (shard, instance) (mailraft_shard_lag_entries) > 200
         for: 30s

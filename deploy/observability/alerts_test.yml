@@ -42,6 +42,25 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: "after the loss of a node, 2 replicas would not fit on the other disks"}
 
+  - name: a broken link keeps a node from rejoining
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_peer_link_up{node="3", instance="n1"}', values: "1x10"}
+      - {series: 'mailraft_peer_link_up{node="3", instance="n2"}', values: "0x10"}
+      - {series: 'mailraft_peer_link_up{node="1", instance="n2"}', values: "1x10"}
+      - {series: 'mailraft_replicas_not_voting{instance="n3"}', values: "2x10"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MailraftLinkDown
+        exp_alerts:
+          - exp_labels: {node: "3", severity: warning}
+            exp_annotations: {summary: "node 3 does not acknowledge the heartbeats of a peer"}
+      - eval_time: 6m
+        alertname: MailraftReplicaNotVoting
+        exp_alerts:
+          - exp_labels: {instance: n3, severity: warning}
+            exp_annotations: {summary: "2 replicas on n3 cannot vote"}
+
   - name: one witness keeps a growing log, another discards its entries
     interval: 1m
     input_series:
