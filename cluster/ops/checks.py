@@ -23,6 +23,7 @@ from mailraft.v1 import cluster_pb2, cluster_pb2_grpc
 ATTEMPTS_MAX, RETRY_DELAY_S = 10, 0.5
 AUDIT_S_MAX = 3600.0  # The timeout for auditing one replica.
 SCRUB_POLL_S = 0.5
+FIRST_RESPONSE_S = 30.0  # A scrub waits only this long for a node that has never responded.
 LISTED_IDS_MAX = 10  # The number of body IDs to print.
 _BEHIND = "is behind: no common applied index"
 
@@ -246,10 +247,13 @@ class IntegrityChecker(NodePool):
     async def _scrub_node(self, node: int, deadline_s: float) -> NodeScrubResult:
         result = NodeScrubResult(self.names[node])
         before = await self._scrub_or_none(node, begin=True)
+        has_responded = before is not None
+        first_response_deadline_s = time.monotonic() + FIRST_RESPONSE_S
         while True:
             last, result.scrub = result.scrub or before, await self._scrub_or_none(node)
             scrub = result.scrub
             if scrub is not None:
+                has_responded = True
                 result.found += max(0, scrub.errors - (last.errors if last is not None else 0))
                 # The node was unreachable, so its current data has not been scrubbed yet.
                 if before is None:
@@ -258,7 +262,8 @@ class IntegrityChecker(NodePool):
                     result.done = True
             else:
                 before = None
-            if result.done or time.monotonic() > deadline_s:
+            is_absent = not has_responded and time.monotonic() > first_response_deadline_s
+            if result.done or is_absent or time.monotonic() > deadline_s:
                 return result
             await asyncio.sleep(SCRUB_POLL_S)
 

@@ -71,7 +71,7 @@ def judge(name: str, obstacles: Sequence[admin_pb2.StopObstacle]) -> QuorumVerdi
     blocking = [each for each in obstacles if each.kind not in _WARNINGS]
     if blocking:
         causes = "; ".join(describe_obstacles(blocking))
-        return QuorumVerdict(f"shards would lose their majority ({causes})")
+        return QuorumVerdict(f"a shard would lose its majority ({causes})")
     kinds = sorted({each.kind for each in obstacles})
     return QuorumVerdict(warning="; ".join(_WARNINGS[each].format(name=name) for each in kinds))
 

@@ -93,7 +93,7 @@ async def create(
     from mailraft.cluster.backup.stores.opening import open_backup_store
 
     async with BackupNodeClient(
-        await session.operator.map(), session.connection.credentials, session.operator.map
+        await session.operator.map(), session.node_credentials, session.operator.map
     ) as nodes:
         if dry_run:
             parent = await asyncio.to_thread(_find_parent_id, store, key_file, nodes.map.cluster_id)

@@ -34,7 +34,7 @@ async def rewind(session: CommandSession, dry_run: DryRunOption = False) -> None
     request = clock_pb2.RewindClocksRequest(
         time_ms=time.time_ns() // 1_000_000, validate_only=dry_run
     )
-    async with NodePool(cluster_map, session.connection.credentials) as pool:
+    async with NodePool(cluster_map, session.node_credentials) as pool:
         results = await pool.call_all(
             lambda node: ClockServiceStub(pool.channel(node)).RewindClocks(
                 request, timeout=TIMEOUT_S

@@ -18,7 +18,7 @@ from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.cli.operate import safe_to_stop
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.local import ports
-from mailraft.cluster.ops import operator
+from mailraft.cluster.ops import checks, operator
 from mailraft.v1 import admin_pb2, admin_pb2_grpc, cluster_pb2, cluster_pb2_grpc, error_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Insecure
@@ -33,21 +33,21 @@ class ScriptedServer(cluster_pb2_grpc.ClusterServiceServicer, admin_pb2_grpc.Adm
         self.verdicts: list[admin_pb2.CheckSafeToStopResponse] = []
         self.is_controller = False
 
-    def GetClusterMap(self, *_: Any) -> Any:  # noqa: N802
+    def GetClusterMap(self, *_: Any) -> Any:
         """Return the map."""
         return cluster_pb2.GetClusterMapResponse(map=self._map)
 
-    def GetCapabilities(self, *_: Any) -> Any:  # noqa: N802
+    def GetCapabilities(self, *_: Any) -> Any:
         """Return no capabilities."""
         return cluster_pb2.GetCapabilitiesResponse()
 
-    def GetClusterStatus(self, _: Any, context: Any) -> Any:  # noqa: N802
+    def GetClusterStatus(self, _: Any, context: Any) -> Any:
         """Return a status if this is the controller."""
         if not self.is_controller:
             context.abort(grpc.StatusCode.ABORTED, "")
         return admin_pb2.GetClusterStatusResponse(epoch=7)
 
-    def CheckSafeToStop(self, _: Any, context: Any) -> Any:  # noqa: N802
+    def CheckSafeToStop(self, _: Any, context: Any) -> Any:
         """Return the next verdict."""
         if not self.verdicts:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
@@ -120,6 +120,18 @@ async def test_the_controller_is_found_without_a_useful_hint(
     monkeypatch.setattr(operator, "RETRY_DELAY_S", 0.0)
     async with operator.AdminClient(cluster.follower.address, Insecure()) as client:
         assert (await client.status()).epoch == 7
+
+
+async def test_a_scrub_gives_up_on_a_hung_node(
+    cluster: ScriptedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that never responds is reported without waiting for the timeout of the scrub."""
+    monkeypatch.setattr(checks, "FIRST_RESPONSE_S", 0.0)
+    monkeypatch.setattr(checks, "QUERY_TIMEOUT_S", 0.05)
+    del cluster.map.nodes[1:]
+    async with checks.IntegrityChecker(cluster.map, Insecure()) as checker:
+        [result] = await checker.scrub(timeout_s=3600)
+    assert (result.state, result.done) == ("does not answer", False)
 
 
 def test_only_a_router_is_reachable(cluster: ScriptedCluster) -> None:
