@@ -34,13 +34,16 @@ class CredentialProcess:
         self._command = command
         self._current: ProcessCredentials | None = None
         self._failure = ""
+        self._last_run_s = -math.inf
         self._next_run_s = -math.inf
         self._mutex = threading.Lock()
 
     def get(self) -> ProcessCredentials:
         """Return valid credentials, running the command if necessary. Raises AwsConfigError."""
         with self._mutex:
-            if time.time() >= self._next_run_s:
+            # A clock that was set back must not postpone the renewal.
+            if not self._last_run_s <= time.time() < self._next_run_s:
+                self._last_run_s = time.time()
                 self._renew()
             if self._current is None or time.time() >= self._current.expires_s:
                 cause = self._failure or "returned credentials that have expired"

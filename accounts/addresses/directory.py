@@ -80,13 +80,12 @@ class DirectoryEntry(NamedTuple):
         """Return the directory entry for an account, with its forwarding addresses as the
         targets.
         """
-        set_ms = account.attributes.get(FORWARD_TIME_ATTRIBUTE, "")
         mark = CopyMark.read(account)
         return cls(
             account.account_id,
             is_account=True,
             targets=forwarding_targets(account),
-            targets_set_ms=int(set_ms) if set_ms.isdecimal() else 0,
+            targets_set_ms=_read_forward_time_ms(account),
             predecessor_deleted_ms=account.predecessor_deleted_time_ms,
             copy_of=mark.old if mark else "",
             forwards_only=not keeps_copy(account),
@@ -97,6 +96,15 @@ class DirectoryEntry(NamedTuple):
         """Return the directory entry for an alias."""
         targets, set_ms = tuple(alias.targets), alias.created_time_ms
         return cls(alias.name, is_account=False, targets=targets, targets_set_ms=set_ms)
+
+
+def _read_forward_time_ms(account: account_pb2.Account) -> int:
+    """Return when the forwarding addresses of an account were set, or 0 if that is unknown."""
+    text = account.attributes.get(FORWARD_TIME_ATTRIBUTE, "")
+    set_ms = int(text) if text.isdecimal() else 0
+    # A time from a clock that was ahead would forward mail to later owners of a deleted name.
+    is_future = set_ms > time.time() * 1000 + limits.REQUEST_ID_FUTURE_MS
+    return account.created_time_ms if is_future else set_ms
 
 
 def forwarding_targets(account: account_pb2.Account) -> tuple[str, ...]:

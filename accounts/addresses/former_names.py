@@ -12,6 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument, errors
+from mailraft.v1 import document_pb2
+from mailraft.wire import limits
 
 PREFIX: Final = "former-names/"
 
@@ -34,7 +36,17 @@ async def is_former_name(client: AsyncClient, account_id: str, name: str, delete
     documents = await client.get_documents(
         account_id, [_locate(name)], consistency=Consistency.LEASE
     )
-    return any(not deleted_ms or each.content == b"%d" % deleted_ms for each in documents.values())
+    return any(not deleted_ms or _matches(each, deleted_ms) for each in documents.values())
+
+
+def _matches(document: document_pb2.Document, deleted_ms: int) -> bool:
+    """Return whether a document records the deletion at `deleted_ms`, and no earlier one."""
+    if not document.content.isdigit():
+        return False
+    recorded_ms = int(document.content)
+    # A rewind of the clocks redates both the deletion and the document, but not its content.
+    latest_ms = document.modified_time_ms + limits.REQUEST_ID_FUTURE_MS
+    return deleted_ms == recorded_ms or deleted_ms <= latest_ms < recorded_ms
 
 
 async def remove_outdated(

@@ -153,7 +153,9 @@ class FilteredDelivery:
         """Arrange for the next plan to avoid the error, or raise the error."""
         await self._discard_queue_entries()
         self._attempts += 1
-        if self._attempts >= ATTEMPTS_MAX:
+        # A wrong clock is no fault of the script, so it must not divert the message to INBOX.
+        is_clock_wrong = error.message.startswith("request_id:")
+        if is_clock_wrong or self._attempts >= ATTEMPTS_MAX:
             raise error
         obstacles, collection = self._obstacles, error.metadata.get("collection", "")
         if isinstance(error, errors.EtagMismatchError):

@@ -8,6 +8,7 @@ extension. It does not depend on the recipients or on the Delivered-To field.
 from __future__ import annotations
 
 import asyncio
+import copy
 import hashlib
 import time
 from collections import defaultdict
@@ -84,9 +85,34 @@ class Deliverer:
         results: dict[DeliveryTarget, DeliveryResult] = {}
         for extension, accounts in by_extension.items():
             delivery = _Delivery(self, messages[extension], extension, accounts, shared, addresses)
-            for account_id, result in (await delivery.run()).items():
+            outcomes = dict(await delivery.run())
+            floors = await self._group_by_floor(messages[extension].request_id, outcomes)
+            for floor_ms, account_ids in floors.items():
+                # The MTA would retry with the same id until it bounces the message. A possible
+                # duplicate is better, and this id is again the same in every retry.
+                message = copy.copy(messages[extension])
+                message.request_id = floor_ms.to_bytes(6) + message.request_id[6:]
+                rejected = {each: accounts[each] for each in account_ids}
+                retry = _Delivery(self, message, extension, rejected, shared, addresses)
+                outcomes.update(await retry.run())
+            for account_id, result in outcomes.items():
                 results[DeliveryTarget(account_id, extension)] = result
         return results
+
+    async def _group_by_floor(
+        self, request_id: bytes, results: Mapping[str, DeliveryResult]
+    ) -> dict[int, list[str]]:
+        """Group the accounts of rewound shards by the earliest request time that these accept."""
+        groups: dict[int, list[str]] = {}
+        for account_id, result in results.items():
+            if not isinstance(result, errors.RequestIdTooOldError):
+                continue
+            try:  # The result of a recipient has no metadata, but the error of this call has.
+                await require_uncommitted(self.client, account_id, request_id)
+            except errors.MailraftError as error:
+                if "floor_ms" in error.metadata:
+                    groups.setdefault(int(error.metadata["floor_ms"]), []).append(account_id)
+        return groups
 
 
 async def identify_message(

@@ -6,8 +6,10 @@ import asyncio
 import logging
 import random
 import re
+import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
 from mailraft.accounts.queue.entries import EntryRef, QueueEntry, now_ms
@@ -26,6 +28,7 @@ log = logging.getLogger(__name__)
 
 _DETAIL_MAX_CHARS: Final = 500
 _REMOVAL_RETRY_S: Final = 0.5
+_OVERDUE_MAX_MS: Final = 3_600_000
 _LOCAL_PART = re.compile(r'(?:"[^"]*"|[^\s<@]+)@')
 
 
@@ -42,6 +45,18 @@ def compute_backoff_s(policy: QueuePolicy, attempts: int, is_service_down: bool)
     limit_s = policy.service_down_backoff_max_s if is_service_down else policy.backoff_max_s
     delay_s = min(policy.backoff_min_s * 2.0 ** min(attempts - 1, 32), limit_s)
     return delay_s * random.uniform(0.75, 1.0)
+
+
+def _exclude_clock_jumps(entry: QueueEntry, due_ms: int) -> QueueEntry:
+    """Return a due entry whose age omits the time in which no gateway could attempt it.
+
+    An entry is long overdue after an outage or a jump of the clock, which must not expire it.
+    """
+    time_ms = now_ms()
+    created_ms = entry.created_ms
+    if time_ms - due_ms > _OVERDUE_MAX_MS:
+        created_ms += time_ms - due_ms
+    return replace(entry, created_ms=min(created_ms, time_ms))
 
 
 def _to_line(text: str) -> str:
@@ -101,6 +116,7 @@ class EntryProcessor:
             change = UpdateDocument(ref.name, due_time_ms=due_ms, if_etag=document.etag)
             await client.write_documents(ref.account_id, [change])
             return None
+        entry = _exclude_clock_jumps(entry, document.due_time_ms)
         claim = Claim(client, ref, entry, document.etag, self._policy.claim_s)
         await claim.renew()
         if claim.is_takeover:
@@ -122,7 +138,7 @@ class EntryProcessor:
             raise
         except Exception as error:  # noqa: BLE001
             reason = _explain(claim, error)
-            if now_ms() - claim.entry.created_ms > self._policy.age_max_s * 1000:
+            if claim.age_ms >= self._policy.age_max_s * 1000:
                 return await self._abandon(claim, Outcome("expired", reason))
             return Outcome("deferred", reason, isinstance(error, ServiceDownError))
         return Outcome("continued" if completion.run_again else "done", completion.detail)
@@ -151,12 +167,12 @@ class EntryProcessor:
 
     async def _remove(self, claim: Claim) -> None:
         """Remove a finished entry, and outlast an outage of the store, which would repeat it."""
-        end_ms = now_ms() + self._policy.backoff_max_s * 1000
+        end_s = time.monotonic() + self._policy.backoff_max_s
         while True:
             try:
                 return await claim.remove()
             except errors.MailraftError as error:
-                if now_ms() > end_ms:
+                if time.monotonic() > end_s:
                     raise
                 log.debug("%s: cannot remove the entry yet: %s", claim.ref.entry_id, error)
                 await asyncio.sleep(_REMOVAL_RETRY_S)

@@ -40,6 +40,7 @@ class Claim:
         self.is_takeover = bool(entry.claim)
         self.entry = replace(entry, claim=generate_id(), attempts=entry.attempts + 1)
         self._etag, self._duration_ms = etag, round(duration_s * 1000)
+        self.age_ms = now_ms() - entry.created_ms  # The clock may jump during the attempt.
         self._end_ms = 0
         self._is_removed = False
         self._writing = asyncio.Lock()  # Each write needs the etag that the previous one returned.

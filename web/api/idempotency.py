@@ -21,6 +21,7 @@ from aiohttp import web
 from mailraft.client import errors
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import WebError
+from mailraft.web.records.store import WRITE_DELAY_MAX_MS
 from mailraft.wire.name_search import WEB_ACCOUNT
 
 RETENTION_MS: Final = 86_400_000
@@ -72,7 +73,8 @@ async def run_once(
         context.audited.clear()  # Nothing is changed this time.
         headers = record.headers | {"Idempotent-Replayed": "true"}
         return web.Response(status=record.status, body=record.body.encode(), headers=headers)
-    if record.lease_end_ms > store.now_ms():
+    # A lease that ends even later was taken while the clocks were ahead.
+    if 0 < record.lease_end_ms - store.now_ms() <= LEASE_MS + 2 * WRITE_DELAY_MAX_MS:
         raise _build_in_progress_error()
 
     async def write(value: _RequestRecord, etag: str | None) -> str:

@@ -75,7 +75,7 @@ async def _use_code(context: WebContext, new_recovery_codes: Sequence[str]) -> S
     """Use up the submitted code and return the new state of the factor, or raise WebError."""
     assert context.admin is not None
     admin, now_ms = context.admin, context.services.records.now_ms()
-    if (wait_ms := admin.factor.locked_until_ms - now_ms) > 0:
+    if wait_ms := admin.factor.compute_wait_ms(now_ms):
         _record_attempt(context, "limited")
         minutes = math.ceil(wait_ms / 60_000)
         wait = "a minute" if minutes == 1 else f"{minutes} minutes"

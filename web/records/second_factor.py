@@ -21,6 +21,9 @@ RECOVERY_CODES: Final = 10
 # From this many consecutive failures on, each one locks the second factor for twice as long.
 FAILURES_MAX: Final = 5
 LOCK_MIN_MS, LOCK_MAX_MS = 60_000, 86_400_000
+# A stored time that is further ahead comes from a wrong clock. A process that is itself this far
+# behind cannot store an attempt, and therefore reveals no verdict.
+_AHEAD_MAX_MS: Final = 600_000
 _RECOVERY_ALPHABET: Final = "abcdefghjkmnpqrstuvwxyz23456789"  # No two characters look alike.
 
 
@@ -43,19 +46,25 @@ class SecondFactor:
         code, current = _normalize(code), now_ms // STEP_MS
         if not self.secret:
             return None
+        last_step = self.last_step if self.last_step * STEP_MS <= now_ms + _AHEAD_MAX_MS else 0
         # A code is accepted once, and one step of clock drift is allowed (RFC 6238 section 5.2).
-        for step in range(max(current - 1, self.last_step + 1), current + 2):
+        for step in range(max(current - 1, last_step + 1), current + 2):
             if is_same_secret(code, generate_code(self.secret, step * STEP_MS)):
-                return replace(self, last_step=step, failures=0)
+                return replace(self, last_step=step, failures=0, locked_until_ms=0)
         unused = [each for each in self.recovery_digests if each != hash_secret(code)]
         if len(unused) < len(self.recovery_digests):
-            return replace(self, recovery_digests=unused, failures=0)
+            return replace(self, recovery_digests=unused, failures=0, locked_until_ms=0)
         return None
+
+    def compute_wait_ms(self, now_ms: int) -> int:
+        """Return how long the second factor stays locked, or 0 if it is not."""
+        wait_ms = self.locked_until_ms - now_ms
+        return wait_ms if 0 < wait_ms <= _compute_lock_ms(self.failures) + _AHEAD_MAX_MS else 0
 
     def count_failure(self, now_ms: int) -> SecondFactor:
         """Return the state after a wrong code."""
-        excess = self.failures + 1 - FAILURES_MAX
-        until_ms = 0 if excess < 0 else now_ms + min(LOCK_MIN_MS << excess, LOCK_MAX_MS)
+        lock_ms = _compute_lock_ms(self.failures + 1)
+        until_ms = now_ms + lock_ms if lock_ms else 0
         return replace(self, failures=self.failures + 1, locked_until_ms=until_ms)
 
     def replace_recovery_codes(self, codes: Sequence[str]) -> SecondFactor:
@@ -78,6 +87,11 @@ def generate_recovery_codes() -> list[str]:
 def format_key_uri(secret: str, account_id: str) -> str:
     """Return the URI that an authenticator app reads from a QR code."""
     return f"otpauth://totp/mailraft:{quote(account_id, safe='@')}?secret={secret}&issuer=mailraft"
+
+
+def _compute_lock_ms(failures: int) -> int:
+    excess = failures - FAILURES_MAX
+    return 0 if excess < 0 else min(LOCK_MIN_MS << excess, LOCK_MAX_MS)
 
 
 def _normalize(code: str) -> str:

@@ -108,18 +108,25 @@ class WebRecordStore:
 
         It can be read only under the same account, name and `binding`. Raises EtagMismatchError.
         """
+
+        async def put(time_ms: int, etag: str | None) -> str:
+            stored = {"value": value, "write_time_ms": time_ms, "expire_time_ms": expire_time_ms}
+            content = self.key.encrypt(stored, "record", account_id, name, binding).encode()
+            change = PutDocument(
+                name, content, expire_time_ms=expire_time_ms, if_etag=etag, if_absent=not etag
+            )
+            return await write_once(self.client.write_documents, account_id, [change])
+
         now_ms = self.now_ms()
-        stored = {"value": value, "write_time_ms": now_ms, "expire_time_ms": expire_time_ms}
-        content = self.key.encrypt(stored, "record", account_id, name, binding).encode()
-        change = PutDocument(
-            name, content, expire_time_ms=expire_time_ms, if_etag=if_etag, if_absent=not if_etag
-        )
-        etag = await write_once(self.client.write_documents, account_id, [change])
+        etag = await put(now_ms, if_etag)
         # A wrong clock would otherwise produce tokens and sessions that silently do not work.
         written = await self.get_document(account_id, name)
         delay_ms = written.modified_time_ms - now_ms if written and written.etag == etag else 0
         if delay_ms > WRITE_DELAY_MAX_MS:
-            await self.delete(account_id, name, etag)
+            if if_etag:  # An admin must not lose the role by logging in while a clock is wrong.
+                await put(now_ms + delay_ms, etag)
+            else:
+                await self.delete(account_id, name, etag)
             raise ClusterError(
                 f"the clock of this host is {delay_ms // 1000} s behind that of the cluster",
                 "synchronize the clocks, and try again",

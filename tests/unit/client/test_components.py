@@ -37,6 +37,14 @@ def test_request_ids_are_rising_uuid7s(monkeypatch: pytest.MonkeyPatch) -> None:
     assert first.int >> 80 == 1_700_000_000_000
 
 
+def test_request_ids_follow_a_corrected_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After its clock was two hours ahead, a process generates ids that the store accepts again."""
+    ids = RequestIdGenerator()
+    for time_ms in (1_700_007_200_000, 1_700_000_000_000):
+        monkeypatch.setattr("time.time_ns", lambda at=time_ms: at * 1_000_000)
+        assert int.from_bytes(ids.next()[:6]) == time_ms
+
+
 def test_request_ids_of_threads_differ() -> None:
     """Concurrent threads never get the same request id."""
     ids = RequestIdGenerator()

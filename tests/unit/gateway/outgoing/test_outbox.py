@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 
@@ -166,6 +167,19 @@ async def test_only_copy_is_stored_in_the_inbox(site: Site, reply: str, outcome:
     assert stored.startswith(b"Return-Path: <bob@example.net>\r\nX-Sieve-Redirect-Failed: <carol@")
     assert stored.endswith(HEADER + LARGE_BODY)
     assert [reply in each for each in failures] == [True, True]
+
+
+async def test_a_clock_jump_expires_no_entry(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An entry keeps its lifetime if the date jumps beyond it between two attempts."""
+    site.relay.replies = {"RCPT": ["450 busy"] * 2}
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "mailraft.accounts.queue.entries.now_ms", lambda: int(time.time() - 10**7) * 1000
+        )
+        await site.enqueue()
+    site.start_gateway()
+    await wait_until(site.is_empty)
+    assert (site.count("expired"), site.count("done")) == (0, 1)
 
 
 async def test_only_copy_stays_queued_while_the_account_is_full(site: Site) -> None:

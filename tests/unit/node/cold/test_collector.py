@@ -177,6 +177,14 @@ async def test_a_dead_pack_is_deleted_after_the_grace_period(shard: FakeSession)
     shard.mail.audit()
 
 
+async def test_a_clock_jump_does_not_end_the_grace_period(shard: FakeSession) -> None:
+    """A dead pack outlasts a date that jumps by a year."""
+    packs = {shard.move(0), shard.move(0)}
+    shard.mail.propose(Proposal(command_pb2.Command(adjust_clock={})))
+    await shard.collect_after(365 * DAY_MS)
+    assert shard.list_objects() == packs
+
+
 async def test_a_deletion_waits_for_all_full_replicas(shard: FakeSession) -> None:
     """A replica that does not know of a pack's death would need it after a forced recovery."""
     old, new = shard.move(0), shard.move(0)

@@ -119,6 +119,31 @@ async def test_an_admin_record_is_valid_in_one_account(site, name):
         assert await site.services.admins.find(each) is None
 
 
+async def test_a_slow_clock_destroys_no_record(site):
+    """A record that a process with a slow clock fails to replace stays valid."""
+    records = site.services.records
+    await site.use_token(name="slow")
+    etag = await records.write(WEB_ACCOUNT, "web/test/record", {"role": "admin"})
+    site.clock_offset_s = -7200
+    with pytest.raises(ClusterError, match="clock of this host"):
+        await records.write(WEB_ACCOUNT, "web/test/record", {"role": "admin"}, if_etag=etag)
+    site.clock_offset_s = 0
+    assert (await records.read(WEB_ACCOUNT, "web/test/record")).value == {"role": "admin"}
+
+
+async def test_a_wrong_date_does_not_block_the_second_factor():
+    """A code that was used and a lock that began at a future date have no effect today."""
+    now_ms = 1_800_000_000_000
+    future_ms = now_ms + 7_200_000
+    factor = SecondFactor(secret="A" * 32)
+    factor = factor.accept(generate_code(factor.secret, future_ms), future_ms)
+    for _ in range(FAILURES_MAX):
+        factor = factor.count_failure(future_ms)
+    assert factor.compute_wait_ms(future_ms)
+    assert not factor.compute_wait_ms(now_ms)
+    assert factor.accept(generate_code(factor.secret, now_ms), now_ms)
+
+
 async def test_a_revoked_token_cannot_be_put_back(site, monkeypatch):
     """A gateway may not write the document, and an operator's later copy is not valid."""
     site.clock_offset_s = -120
