@@ -296,6 +296,7 @@ UNGATED: Mapping[str, str] = MappingProxyType(
         "mailraft.internal.v1.BackupService.RenewStoreToken": (
             "without it, a backup cannot detect a copy of the cluster"
         ),
+        "mailraft.internal.v1.BackupService.RepairBodies": "a restore names the unchecked nodes",
         "mailraft.internal.v1.BackupService.RecordBackup": "the time is only displayed",
         "mailraft.internal.v1.ReportResponse.last_backup_time_ms": "it is only displayed",
         "mailraft.internal.v1.BackupService.RecordStatus": "the status only raises alarms",

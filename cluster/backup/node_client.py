@@ -346,6 +346,14 @@ class BackupNodeClient:
 
         return await self.call_with_retries(account_id, send)
 
+    async def repair_bodies(
+        self, node: int, request: pb.RepairBodiesRequest, timeout_s: float
+    ) -> pb.RepairBodiesResponse:
+        """Check and repair bodies on one node. Raises AioRpcError."""
+        call = self._get_stub(node).RepairBodies(request, timeout=timeout_s)
+        response: pb.RepairBodiesResponse = await call
+        return response
+
     async def create_restored(self, request: pb.CreateRestoredRequest) -> None:
         """Create a restored account on the shard's current leader. Raises MailraftError."""
 

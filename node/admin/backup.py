@@ -28,6 +28,7 @@ from mailraft.node.consensus.messages import entry_to_wire
 from mailraft.node.engine import keys
 from mailraft.node.engine.errors import CorruptionError, EngineError
 from mailraft.node.mailstore.splits import ownership
+from mailraft.node.repair.body_repair import LocalBodyRepair
 from mailraft.node.replica import disk_reads
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime, now_s
@@ -84,6 +85,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._tokens, self._last_backup, self._busy = tokens, last_backup, False
         self._on_log_read = on_log_read
+        self._runtime = runtime
 
     async def ReadShard(  # noqa: N802  # the name of the RPC
         self, request: pb.ReadShardRequest, context: Context
@@ -153,6 +155,24 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         except EngineError as error:
             await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
 
+    async def RepairBodies(  # noqa: N802  # the name of the RPC
+        self, request: pb.RepairBodiesRequest, context: Context
+    ) -> pb.RepairBodiesResponse:
+        try:
+            validate.check_account_id(request.account_id)
+            await self._catch_up(request.group)
+            throttle = Throttle(self._budget)
+            repair = LocalBodyRepair(self._store, request.group, self._run_in_thread, throttle)
+            response = await repair.run(request)
+            self._check_owned(request)  # After a split, the messages would seem not to exist.
+            if request.copies:
+                await self._runtime.wait_durable()
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+        except EngineError as error:
+            await context.abort(grpc.StatusCode.DATA_LOSS, str(error))
+        return response
+
     async def RenewStoreToken(  # noqa: N802  # the name of the RPC
         self, request: pb.RenewStoreTokenRequest, context: Context
     ) -> pb.RenewStoreTokenResponse:
@@ -211,7 +231,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             )
         return record.last_slot
 
-    def _check_owned(self, request: pb.ReadContentsRequest) -> None:
+    def _check_owned(self, request: pb.ReadContentsRequest | pb.RepairBodiesRequest) -> None:
         slots = ownership.read_slots(self._store.view(request.group))
         if compute_slot(request.account_id) not in slots:
             raise errors.StaleRouteError(

@@ -281,6 +281,12 @@ class NodeStore:
         generation = self._state(group).metadata.generation
         return self._backend.get(keys.BODY, keys.body(group, generation, index, ordinal))
 
+    def replace_body(self, group: GroupId, index: int, ordinal: int, stored: bytes) -> None:
+        """Store a lost body again. The caller has verified it against its record in the state."""
+        batch = self._backend.batch()
+        batch.put(keys.BODY, keys.body(group, self.generation(group), index, ordinal), stored)
+        self._write(batch)
+
     def generation(self, group: GroupId) -> int:
         """Return the number of the generation that holds a group's current state."""
         return self._state(group).metadata.generation

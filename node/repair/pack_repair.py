@@ -147,10 +147,11 @@ def _attach_records(
 
 
 def _verify_copies(pairs: Sequence[tuple[PackBody, record_pb2.BlobRecord]]) -> list[bool]:
-    return [_matches(copy.stored, blob) for copy, blob in pairs]
+    return [matches_record(copy.stored, blob) for copy, blob in pairs]
 
 
-def _matches(stored: bytes, blob: record_pb2.BlobRecord) -> bool:
+def matches_record(stored: bytes, blob: record_pb2.BlobRecord) -> bool:
+    """Return whether a stored body has the sizes and the hash that its record states."""
     # The first body of a multi-part blob has no hash of its own, only its sizes and its checksum.
     part = blob.parts[0] if blob.parts else blob
     try:

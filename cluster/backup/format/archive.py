@@ -21,7 +21,7 @@ from mailraft.cluster.backup.format.manifest import format_head_name, format_log
 from mailraft.cluster.backup.format.segment_name import SegmentLink, generate_segment_name
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.internal.v1 import backup_service_pb2 as pb
-from mailraft.internal.v1 import raft_pb2
+from mailraft.internal.v1 import command_pb2, raft_pb2
 from mailraft.node.common.interfaces import Entry
 from mailraft.node.consensus.messages import DamagedEntryError, entries_from_wire
 from mailraft.v1 import cluster_pb2
@@ -154,7 +154,12 @@ class LogArchive:
         return stored
 
     def _is_continuous(self, entries: Mapping[int, list[raft_pb2.LogEntry]]) -> bool:
-        """Return whether the entries lead from the last segment to the current positions."""
+        """Return whether the entries lead from the last segment to the current positions.
+
+        A rewind of a clock counts as a break, so that a restore finds it without reading ahead.
+        """
+        if any(any(iter_rewinds(each)) for each in entries.values()):
+            return False
         before = {key: (each.history, each.index) for key, each in self._segment_positions.items()}
         return before == {
             group: (each.history, each.index - len(entries.get(group, ())))
@@ -250,6 +255,15 @@ def iter_segments_or_damage(
             return name, str(error)
 
     return read_ahead(store, read, names)
+
+
+def iter_rewinds(entries: Iterable[raft_pb2.LogEntry]) -> Iterator[tuple[int, int]]:
+    """Yield the log index and the time of each command that sets a shard's clock back."""
+    for entry in entries:
+        if entry.kind == raft_pb2.ENTRY_KIND_COMMAND:
+            for command in command_pb2.CommandBatch.FromString(entry.payload).commands:
+                if command.adjust_clock.rewind_from_ms > command.time_ms:
+                    yield entry.index, command.time_ms
 
 
 def get_position(shard: pb.ShardLog) -> ArchivePosition:

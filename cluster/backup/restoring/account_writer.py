@@ -20,6 +20,7 @@ from mailraft.accounts.copy.target import CopyTarget
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.cold_messages import ColdMessageMover
+from mailraft.cluster.backup.restoring.lost_bodies import LostBodyRepair
 from mailraft.cluster.backup.restoring.preview import MailboxPreview, preview_mailboxes
 from mailraft.cluster.backup.restoring.snapshot_source import BackupSnapshotSource
 from mailraft.cluster.backup.shard_map import find_shard
@@ -32,6 +33,7 @@ class AccountRestoreResult(CopyResult):
     """What a restore changed in one account, or would change in a dry run."""
 
     preview: list[MailboxPreview] = field(default_factory=list)  # Only a dry run fills this in.
+    repaired: int = 0  # Existing messages whose lost bodies were stored again.
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,13 +56,15 @@ async def write_account(
     policy: CopyPolicy,
     *,
     start_state: str = "",
+    repair_bodies: bool = False,
     dry_run: bool = False,
     on_progress: Callable[[int], None] = lambda _: None,
     on_mailboxes: Callable[[Mapping[str, str]], None] = lambda _: None,
 ) -> AccountRestoreResult:
     """Restore a source into an existing account. `on_progress` receives numbers of bytes.
 
-    `on_mailboxes` receives the id of the copy for each mailbox of the source.
+    `on_mailboxes` receives the id of the copy for each mailbox of the source. With
+    `repair_bodies`, the bodies of the messages that already exist are checked and repaired.
     Whatever was added to the account after `start_state` is kept. Raises ColdMoveError,
     DamagedBackupError or MailraftError.
     """
@@ -76,6 +80,8 @@ async def write_account(
         await move_cold(pairs)
 
     result = AccountRestoreResult(account.account_id)
+    repair = LostBodyRepair(target.client, target.nodes, source, result)
+    on_found = None if target.cold is None else move_cold
     with Reconciler(
         source,
         CopyTarget(target.client, account),
@@ -83,7 +89,7 @@ async def write_account(
         result,
         fetch_hashes=partial(_fetch_hashes, target.nodes, account.account_id),
         on_appended=on_appended,
-        on_found=None if target.cold is None else move_cold,
+        on_found=repair.check if repair_bodies else on_found,
     ) as reconciler:
         if start_state:
             reconciler.set_start(start_state)
@@ -94,6 +100,7 @@ async def write_account(
             _list_damaged(source, (each.message for each in missing), result)
         else:
             await reconciler.catch_up()
+            result.repaired = repair.repaired
             on_mailboxes(reconciler.mailbox_ids)
     return result
 

@@ -33,6 +33,7 @@ from mailraft.cluster.backup.restoring.archived_log import ChildStartEntry, LogA
 from mailraft.cluster.backup.restoring.base_backups import BaseBackups
 from mailraft.cluster.backup.restoring.known_backups import KnownBackups
 from mailraft.cluster.backup.restoring.partial_base import PartialBase
+from mailraft.cluster.backup.restoring.rewinds import find_last_rewind
 from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT, RestoreGoal
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2, record_pb2
@@ -62,6 +63,7 @@ from mailraft.node.engine.snapshot import (
     encode_row,
 )
 from mailraft.node.engine.store import NodeStore
+from mailraft.node.mailstore import shard_clock
 from mailraft.node.mailstore.machine import MailStateMachine
 from mailraft.node.mailstore.splits import ownership
 from mailraft.wire.slots import compute_slot
@@ -286,7 +288,14 @@ class _ShardReplay:
         shard = stack.enter_context(self.load(base))
         pruned_ms = self.known.pruned_ms
         log = LogAfterBackup(self.store, base, self.group, trust=trust, pruned_ms=pruned_ms)
-        if not shard.apply(log, self.goal.at_ms):
+        at_ms = self.goal.at_ms
+        rewind_index = 0 if at_ms is None else find_last_rewind(self.store, base, self.group, at_ms)
+        entries = iter(log)
+        shard.apply(islice(entries, max(0, rewind_index - log.index)), None)
+        if log.index < rewind_index:
+            # The times in this part of the log are wrong, and prove nothing.
+            shard.shortfall = RestoreGoal().find_shortfall(log, self.known, shard.clock_ms)
+        elif not shard.apply(entries, at_ms):
             shard.shortfall = self.goal.find_shortfall(log, self.known, shard.clock_ms)
         return shard, log
 
@@ -407,5 +416,5 @@ def truncate_entry(entry: Entry, clock_ms: int, until_ms: int | None) -> tuple[E
             batch.commands.extend(kept)
             payload = batch.SerializeToString(deterministic=True)
             return Entry(entry.index, entry.term, entry.kind, payload, entry.bodies), clock_ms
-        clock_ms = max(clock_ms, command.time_ms)
+        clock_ms = shard_clock.compute_next_ms(clock_ms, command)
     return entry, clock_ms

@@ -223,7 +223,7 @@ class AccountRestore:
                 _check_none_lost(result.damaged)
         if not self.dry_run:
             live, notes = await self._prepare_account(snapshot, name, live, policy)
-            result = await write(live, on_progress=self.on_progress)
+            result = await write(live, repair_bodies=True, on_progress=self.on_progress)
             result.notes += notes
         if live is None:
             return result

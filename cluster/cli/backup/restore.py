@@ -132,7 +132,8 @@ async def restore_account(
     mailboxes, and the first subjects of the messages that each would get.
 
     Without --at, a restore from a store with an archived log implies --keep-new. If the store
-    cannot supply the requested state, nothing is changed.
+    cannot supply the requested state, nothing is changed. Lost bodies of existing messages are
+    repaired.
 
     Example: mailraft restore account alice --store /srv/backup
     """
@@ -191,13 +192,6 @@ async def restore_account(
     session.print_result(line, asdict(result), dry=dry_run)
     if session.output is Output.TABLE:
         _print_preview(result.preview)
-    # Messages are compared by their recorded hashes, which remain when a body is lost.
-    if (existing := result.messages - result.appended - result.deleted - len(result.damaged)) > 0:
-        print_text(
-            f"{existing} messages already exist, and a restore does not check or replace their "
-            "bodies; if one is unreadable, restore into a new account with --into",
-            err=True,
-        )
     await references.warn_of_stale(session, result.account_id)
     _report_problems(session, result.notes, result.damaged)
 
@@ -290,7 +284,9 @@ def _format_account(result: AccountRestoreResult) -> str:
         f" changed={result.changed} expunged={result.expunged} kept={result.kept}"
         f" mailboxes={result.mailboxes}"
     )
-    line += _format_counts(documents=result.documents, requeued=result.requeued)
+    line += _format_counts(
+        repaired=result.repaired, documents=result.documents, requeued=result.requeued
+    )
     if result.left:
         line += (
             f" left={len(result.left)} (newer mailboxes that were kept because they received mail)"
@@ -308,7 +304,7 @@ def _report_accounts(
     lines = []
     problems = list(result.failed)
     for each in result.accounts:
-        if each.appended or each.changed or each.mailboxes or each.documents:
+        if each.appended or each.changed or each.mailboxes or each.documents or each.repaired:
             lines.append(_format_account(each))
         lines += [f"{each.account_id}: {note}" for note in each.notes]
         problems += each.damaged

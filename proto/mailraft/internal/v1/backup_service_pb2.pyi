@@ -294,6 +294,101 @@ class MessageContent(_message.Message):
 Global___MessageContent: _TypeAlias = MessageContent  # noqa: Y015
 
 @_typing.final
+class RepairBodiesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    account_id: _builtins.str
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """At most 200 message numbers. Those that do not exist are ignored."""
+
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredPart]: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        account_id: _builtins.str = ...,
+        messages: _abc.Iterable[_builtins.int] | None = ...,
+        copies: _abc.Iterable[Global___StoredPart] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "copies", b"copies", "group", b"group", "messages", b"messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepairBodiesRequest: _TypeAlias = RepairBodiesRequest  # noqa: Y015
+
+@_typing.final
+class RepairBodiesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOST_FIELD_NUMBER: _builtins.int
+    COLD_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredPart]:
+        """These parts are still missing or damaged on the node."""
+
+    @_builtins.property
+    def cold(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredPart]:
+        """These parts are in cold storage, and were not checked."""
+
+    def __init__(
+        self,
+        *,
+        lost: _abc.Iterable[Global___StoredPart] | None = ...,
+        cold: _abc.Iterable[Global___StoredPart] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cold", b"cold", "lost", b"lost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RepairBodiesResponse: _TypeAlias = RepairBodiesResponse  # noqa: Y015
+
+@_typing.final
+class StoredPart(_message.Message):
+    """One of the parts in which the body of a message is stored. Most bodies have only part 0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    ORDINAL_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
+    message: _builtins.int
+    part: _builtins.int
+    index: _builtins.int
+    """The position of the part in the log. Ignored in a request."""
+    ordinal: _builtins.int
+    stored: _builtins.bytes
+    """The part in its stored encoding. Empty in a response."""
+    def __init__(
+        self,
+        *,
+        message: _builtins.int = ...,
+        part: _builtins.int = ...,
+        index: _builtins.int = ...,
+        ordinal: _builtins.int = ...,
+        stored: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "message", b"message", "ordinal", b"ordinal", "part", b"part", "stored", b"stored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoredPart: _TypeAlias = StoredPart  # noqa: Y015
+
+@_typing.final
 class RenewStoreTokenRequest(_message.Message):
     """Each value is random, and consists of 32 hexadecimal digits."""
 

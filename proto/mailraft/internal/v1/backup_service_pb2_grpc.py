@@ -51,6 +51,11 @@ class BackupServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.FromString,
                 _registered_method=True)
+        self.RepairBodies = channel.unary_unary(
+                '/mailraft.internal.v1.BackupService/RepairBodies',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesResponse.FromString,
+                _registered_method=True)
         self.RenewStoreToken = channel.unary_unary(
                 '/mailraft.internal.v1.BackupService/RenewStoreToken',
                 request_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RenewStoreTokenRequest.SerializeToString,
@@ -107,6 +112,15 @@ class BackupServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RepairBodies(self, request, context):
+        """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
+        copies if those match their records. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes
+        before 0.7.0 return UNIMPLEMENTED.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RenewStoreToken(self, request, context):
         """Reports whether the node knows the token of a backup store, and records the next one in its
         data directory. A copy of the cluster does not know the tokens that were issued after it was
@@ -157,6 +171,11 @@ def add_BackupServiceServicer_to_server(servicer, server):
                     servicer.ReadContents,
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.SerializeToString,
+            ),
+            'RepairBodies': grpc.unary_unary_rpc_method_handler(
+                    servicer.RepairBodies,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesResponse.SerializeToString,
             ),
             'RenewStoreToken': grpc.unary_unary_rpc_method_handler(
                     servicer.RenewStoreToken,
@@ -262,6 +281,33 @@ class BackupService:
             '/mailraft.internal.v1.BackupService/ReadContents',
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_backup__service__pb2.ReadContentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RepairBodies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.BackupService/RepairBodies',
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_backup__service__pb2.RepairBodiesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,6 +52,11 @@ class BackupServiceStub:
     without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
     STALE_ROUTE.
     """
+    RepairBodies: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]
+    """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
+    copies if those match their records. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes
+    before 0.7.0 return UNIMPLEMENTED.
+    """
     RenewStoreToken: _grpc.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]
     """Reports whether the node knows the token of a backup store, and records the next one in its
     data directory. A copy of the cluster does not know the tokens that were issued after it was
@@ -93,6 +98,11 @@ class BackupServiceAsyncStub(BackupServiceStub):
     """Streams the content hash of every message that an account has now, in order of message number,
     without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
     STALE_ROUTE.
+    """
+    RepairBodies: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RepairBodiesRequest, _backup_service_pb2.RepairBodiesResponse]  # type: ignore[assignment]
+    """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
+    copies if those match their records. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes
+    before 0.7.0 return UNIMPLEMENTED.
     """
     RenewStoreToken: _aio.UnaryUnaryMultiCallable[_backup_service_pb2.RenewStoreTokenRequest, _backup_service_pb2.RenewStoreTokenResponse]  # type: ignore[assignment]
     """Reports whether the node knows the token of a backup store, and records the next one in its
@@ -150,6 +160,17 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         """Streams the content hash of every message that an account has now, in order of message number,
         without reading the bodies. Errors: the same as for ReadShard, ACCOUNT_NOT_FOUND and
         STALE_ROUTE.
+        """
+
+    @_abc_1.abstractmethod
+    def RepairBodies(
+        self,
+        request: _backup_service_pb2.RepairBodiesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_service_pb2.RepairBodiesResponse, _abc.Awaitable[_backup_service_pb2.RepairBodiesResponse]]:
+        """Checks this node's copies of the bodies of some messages, and replaces lost ones with the given
+        copies if those match their records. Errors: the same as for ReadShard, and STALE_ROUTE. Nodes
+        before 0.7.0 return UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod

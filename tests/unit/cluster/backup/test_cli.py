@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
+import socket
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +17,6 @@ from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.restoring.restore import read_settings
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.backup.restore import parse_time_ms
-from three_nodes import run_three_nodes
 
 
 @pytest.fixture
@@ -85,15 +84,19 @@ def test_a_wrong_store_or_time_is_a_usage_error(tmp_path: Path) -> None:
     assert (result.exit_code, "2026-11-24T12:00:00Z" in result.stderr) == (2, True)
 
 
-@pytest.mark.slow
-async def test_a_restore_reports_unchecked_bodies(directory: Path, tmp_path: Path) -> None:
-    """`restore account` says that it does not repair the bodies of existing messages."""
-    async with run_three_nodes(tmp_path / "nodes") as cluster:
-        options = f"--store={directory}", f"--server={cluster.map.nodes[0].address}", "--insecure"
-        for exists in (False, True):
-            result = await asyncio.to_thread(run, "restore", "account", "alice", *options)
-            assert result.exit_code == 0, result.output
-            assert ("1 messages already exist" in result.stderr) == exists
+@pytest.mark.parametrize(
+    "arguments",
+    ["", "a b", "--all", "a --all --before-recovery", "--all --before-recovery --into c"],
+)
+def test_only_lost_mail_is_restored_to_many_accounts(tmp_path: Path, arguments: str) -> None:
+    """No mistyped command rolls back several accounts, or merges them into one."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        server = f"--server=127.0.0.1:{unused.getsockname()[1]}"
+        options = (f"--store={tmp_path}", server, "--insecure")
+        result = run("restore", "account", *arguments.split(), *options)
+    assert result.exit_code == 2
+    assert "--all" in result.stderr or "several accounts" in result.stderr
 
 
 def test_a_time_without_a_zone_is_utc() -> None:
