@@ -22,6 +22,7 @@ KIB: Final = 1 << 10
 MIB: Final = 1 << 20
 _WINDOW_BITS: Final = -14  # This is RocksDB's default; zstd ignores it.
 _STATE_DICTIONARY_BYTES: Final = 64 * KIB
+_BLOB_FILE_MAX_BYTES: Final = 64 * MIB
 _ZSTD_FAST, _ZSTD_DEFAULT = 1, 3  # Compression levels of zstd.
 _BLOB_CACHE_OPTIONS: Final = Path(__file__).with_name("blob_cache")
 
@@ -83,6 +84,11 @@ def family_options(cache: Cache, options: StoreOptions) -> dict[str, Options]:
         keys.BODY: _body_options(cache, options),
         keys.STATE: _state_options(cache, options),
     }
+
+
+def choose_blob_file_bytes(disk_bytes: int) -> int:
+    """Return a size of blob files at which the reserve of a full disk suffices to rewrite one."""
+    return max(MIB, min(_BLOB_FILE_MAX_BYTES, disk_bytes // 100))
 
 
 def table_options(cache: Cache, options: StoreOptions) -> dict[str, Options]:
@@ -154,7 +160,7 @@ def _body_options(cache: Cache, options: StoreOptions) -> Options:
     family = _base_options(cache, options.memtable_bytes // 2, defaults=loaded["default"])
     family.set_enable_blob_files(True)
     family.set_min_blob_size(512)
-    family.set_blob_file_size(64 * MIB)
+    family.set_blob_file_size(_BLOB_FILE_MAX_BYTES)
     # Bodies are already compressed when they enter the cluster.
     family.set_blob_compression_type(DBCompressionType.none())
     # With garbage collection enabled, every compaction would copy the oldest bodies even if none

@@ -52,6 +52,7 @@ from mailraft.node.engine.file_layout import FileLayout, parse_layout
 from mailraft.node.engine.files.data_directory import check_manifest
 from mailraft.node.engine.options import (
     StoreOptions,
+    choose_blob_file_bytes,
     database_options,
     family_options,
     table_options,
@@ -181,6 +182,8 @@ class RocksBackend:
         self._table_options = table_options(self._cache, options)
         check_manifest(path)
         try:
+            if path.exists() and (disk_bytes := self.usage().total_bytes):
+                self._options[keys.BODY].set_blob_file_size(choose_blob_file_bytes(disk_bytes))
             access = AccessType.read_only() if read_only else AccessType.read_write()
             db = Rdict(str(path), database_options(options), self._options, access)
             self._families = {name: db.get_column_family(name) for name in keys.COLUMN_FAMILIES}

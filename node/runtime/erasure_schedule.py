@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 POLL_S = 10.0
 RETRY_S = 60.0
+UNLINK_S = 0.5  # RocksDB removes replaced files in the background, and the next step needs space.
 INTERVAL_MAX_MS = 7 * 24 * 3600 * 1000
 # The allowance is 11 GiB a day. On a full disk, the space matters more than the writes.
 ALLOWANCE_BYTES_PER_S = 128 * 1024
@@ -69,6 +70,7 @@ class ErasureScheduler:
             self.run_round,
             interval_s=POLL_S,
             on_failure=OnFailure.RETRY,
+            busy_interval_s=UNLINK_S,
             retry_s=RETRY_S,
         )
 

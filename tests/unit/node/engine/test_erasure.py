@@ -20,6 +20,7 @@ from mailraft.node.engine import keys
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.errors import DiskError, NoSpaceError
 from mailraft.node.engine.file_layout import FileLayout, SstFile, parse_layout
+from mailraft.node.engine.rocks import RocksBackend
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.runtime import erasure_schedule
 from mailraft.node.runtime.erasure_schedule import INTERVAL_MAX_MS, ErasureScheduler
@@ -188,6 +189,16 @@ def test_the_write_ahead_log_is_trimmed_while_that_fits(disk, monkeypatch, free_
     monkeypatch.setattr(disk.store._backend, "usage", lambda: DiskUsage(GIB, free_mib << 20))
     disk.store.eraser.trim_wal()
     assert any(disk.path.glob("db/*.blob")) == is_flushed
+
+
+def test_a_small_disk_can_rewrite_its_blob_files_within_its_reserve(disk, monkeypatch):
+    """One large file of mostly live bodies would block all garbage collection on a full disk."""
+    monkeypatch.setattr(RocksBackend, "usage", lambda _: DiskUsage(50 << 20, 5 << 20))
+    disk.restart()
+    disk.add(20, 200_000)
+    disk.store.flush_memtables()
+    disk.delete(2)
+    assert disk.store.collect_garbage(0.0)
 
 
 def test_the_working_space_includes_all_that_an_upper_table_overlaps():
