@@ -38,6 +38,7 @@ BENCHES = {
     "scale": ("scale", "vary the node count, shard count, message size and concurrency"),
     "search": ("search.run", "the search index: a search in a million messages, and its size"),
     "sieve": ("sieve", "deliveries through a Sieve script, compared with Dovecot"),
+    "slow-disk": ("slow_disk.run", "deliveries during background work on a slow disk (needs cc)"),
     "web-accounts": ("growth.web_accounts", "the account list with 1,000 and 100,000 accounts"),
     "witness": ("witness", "disk, memory and CPU time of a witness, with 5 GB of mail"),
     "written": ("written", "write amplification of the storage engine (no cluster)"),

@@ -1,0 +1,1 @@
+"""The latency of deliveries while background work reads from a slow disk."""
