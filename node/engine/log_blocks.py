@@ -42,7 +42,7 @@ def _record_bytes(block: bytes, offset: int) -> int:
         return 0
     checksum, length, kind = _RECORD.unpack_from(block, offset)
     end = offset + _RECORD.size + length + (4 if kind in _RECYCLABLE else 0)
-    if kind == 0 or end > len(block) or _checksum(block[offset + 6 : end]) != checksum:
+    if kind == 0 or end > len(block) or compute_checksum(block[offset + 6 : end]) != checksum:
         return 0
     return int(end - offset)
 
@@ -60,12 +60,13 @@ def is_intact(block: bytes, *, last: bool) -> bool:
         end = offset + _RECORD.size + length + (4 if kind in _RECYCLABLE else 0)
         if end > len(block):
             return last
-        if _checksum(block[offset + 6 : end]) != checksum:
+        if compute_checksum(block[offset + 6 : end]) != checksum:
             return False
         offset = end
     return last or not any(block[offset:])
 
 
-def _checksum(data: bytes) -> int:
+def compute_checksum(data: bytes) -> int:
+    """Return the masked CRC-32C that RocksDB stores in its files."""
     crc = int(google_crc32c.value(data))
     return ((crc >> 15 | crc << 17) + _CRC_MASK) & 0xFFFFFFFF

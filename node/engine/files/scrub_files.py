@@ -2,8 +2,9 @@
 
 SST and blob files never change once they are complete, so their hash is recorded when they are
 first seen and compared on later passes. Write-ahead logs and manifests grow, but each of their
-records has a checksum. Damage from before a file's first check is found by reading the rows
-(node/repair/scrub.py), which makes RocksDB verify each data block.
+records has a checksum. Damage from before a table's first check is found by reading the rows
+(node/repair/scrub.py), which makes RocksDB verify each data block. The first check of a blob file
+verifies the checksums of its records.
 
 The reads block on the disk, so call this module from a worker thread.
 """
@@ -21,6 +22,7 @@ from typing import Final
 import xxhash
 
 from mailraft.node.engine import log_blocks
+from mailraft.node.engine.files import blob_records
 from mailraft.node.engine.files.watermark import is_intact
 from mailraft.node.engine.store import DATABASE_DIRECTORY, WATERMARK_FILE
 
@@ -32,7 +34,6 @@ SETTLED_S: Final = 5.0
 # The magic numbers in the footers of RocksDB's block_based_table and blob_log_format.
 _TABLE_MAGIC: Final = (0x88E241B785F4CFF7).to_bytes(8, "little")
 _BLOB_MAGIC: Final = (2395959).to_bytes(4, "little")
-_BLOB_FOOTER_BYTES: Final = 32
 _CURRENT = re.compile(rb"MANIFEST-\d{6,}\n")
 # RocksDB writes these files but never reads them. It writes a new OPTIONS file at each start.
 NEVER_READ: Final = ("OPTIONS-", "IDENTITY", "rocksdict-config.json")
@@ -98,10 +99,14 @@ class FileCheck:
         ):
             return
         digest, offset = xxhash.xxh3_128(), 0
+        verifier = blob_records.BlobFileVerifier(status.st_size)
         while data := os.pread(file, CHUNK_BYTES, offset):
             digest.update(data)
+            if previous is None and self._path.suffix == ".blob":
+                verifier.add(data)
             offset += len(data)
             yield len(data)
+        self.problem = verifier.problem
         self.fingerprint = FileFingerprint(status.st_ino, offset, digest.hexdigest())
         if self._path.name == "CURRENT" and not _CURRENT.fullmatch(os.pread(file, 64, 0)):
             self.problem = "it does not name a manifest"
@@ -156,6 +161,6 @@ def _has_footer(name: str, file: int, size_bytes: int) -> bool:
     if name.endswith(".sst"):
         return os.pread(file, len(_TABLE_MAGIC), size_bytes - len(_TABLE_MAGIC)) == _TABLE_MAGIC
     if name.endswith(".blob"):
-        offset = max(0, size_bytes - _BLOB_FOOTER_BYTES)
+        offset = max(0, size_bytes - blob_records.FOOTER_BYTES)
         return os.pread(file, len(_BLOB_MAGIC), offset) == _BLOB_MAGIC
     return True

@@ -164,6 +164,24 @@ async def test_the_first_pass_detects_damage_in_a_cached_block(fixture: ScrubFix
     assert path.name in fixture.files[0]
 
 
+@pytest.mark.parametrize("chunk_bytes", [17, 1_000, 1 << 20])
+def test_the_first_check_of_a_blob_file_verifies_its_records(
+    fixture: ScrubFixture, monkeypatch: pytest.MonkeyPatch, chunk_bytes: int
+) -> None:
+    """The blob cache can hide such damage from the check of the rows."""
+    monkeypatch.setattr(scrub_files, "CHUNK_BYTES", chunk_bytes)
+    [original] = fixture.directory.glob("db/*.blob")
+    path = fixture.directory / "copy.blob"
+    for offset in (None, 35, 100, 30_000, -33):
+        data = bytearray(original.read_bytes())
+        if offset is not None:
+            data[offset] ^= 1
+        path.write_bytes(data)
+        check = scrub_files.FileCheck(path, None)
+        assert sum(check.steps()) == len(data)
+        assert ("wrong checksum" in check.problem) == (offset is not None)
+
+
 async def test_the_block_cache_is_usable_after_a_pass(fixture: ScrubFixture) -> None:
     """A pass that empties the block cache restores its capacity, even if it is interrupted."""
     state = fixture.store._backend._families[keys.STATE]  # type: ignore[attr-defined]
