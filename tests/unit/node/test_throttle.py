@@ -2,10 +2,13 @@
 
 import asyncio
 import itertools
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
+from tests.sim.splits.virtual_time import open_virtual_runner
 
+from mailraft.node.common import throttle as throttling
 from mailraft.node.common.throttle import (
     BYTES_PER_S,
     LAG_TOLERATED_MS,
@@ -75,3 +78,80 @@ async def test_many_small_rows_are_paced_by_their_number(clock: list[float]) -> 
     """Work on many small rows is limited by their number as well as by their size."""
     await Throttle(BackgroundBudget(lambda: 0.0)).pace(size_bytes=10, rows=500, rows_per_s=1_000)
     assert sum(clock) == pytest.approx(0.5)
+
+
+def count_steps(budget, steps, request_interval_s=0.01):
+    """Repeat each step concurrently for ten simulated seconds, and return how often each ran."""
+    counts = [0] * len(steps)
+
+    async def serve():
+        while True:
+            budget.note_activity()
+            await asyncio.sleep(request_interval_s)
+
+    async def repeat(number):
+        while True:
+            await steps[number]()
+            counts[number] += 1
+
+    async def run():
+        work = [serve(), *map(repeat, range(len(steps)))]
+        await asyncio.wait([asyncio.create_task(each) for each in work], timeout=10)
+
+    with open_virtual_runner() as runner:
+        runner.run(run())
+    return counts
+
+
+@pytest.mark.parametrize(
+    ("limits", "rates"), [([64, 64, 64, 64], [32, 32, 32, 32]), ([8, 64], [8, 64])]
+)
+def test_all_work_shares_one_throughput(limits, rates):
+    """The total is limited, and a low limit of one kind of work slows only that work."""
+    budget = BackgroundBudget()
+    steps = [partial(Throttle(budget, each * MIB).pace, MIB) for each in limits]
+    assert [each / 10 for each in count_steps(budget, steps)] == pytest.approx(rates, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "is_new", "request_interval_s", "share"),
+    [
+        (1, True, 60, 1.0),
+        (1, True, 1, 0.75),
+        (1, True, 0.01, throttling.CPU_SHARE_MIN),
+        (1, False, 0.01, throttling.CPU_SHARE_MAX),
+        (2, False, 0.01, throttling.CPU_SHARE_MAX),
+    ],
+)
+def test_the_cpu_share_depends_on_the_load_and_the_age_of_the_backlog(
+    tasks, is_new, request_interval_s, share
+):
+    """Under constant load, the share starts small and grows to a limit for all tasks together."""
+    budget = BackgroundBudget()
+    step_s = 0.004
+
+    async def step(throttle):
+        if is_new:
+            throttle.begin_backlog()
+        await asyncio.sleep(step_s)
+        await throttle.pace_cpu(step_s)
+
+    steps = [partial(step, Throttle(budget)) for _ in range(tasks)]
+    total = sum(count_steps(budget, steps, request_interval_s))
+    assert total * step_s / 10 == pytest.approx(share, rel=0.05)
+
+
+@pytest.mark.parametrize(("request_interval_s", "share"), [(0.01, throttling.STALL_SHARE), (60, 1)])
+def test_reads_may_stall_a_busy_node_only_briefly(request_interval_s, share):
+    """Reads that hold the GIL get a small share of the time, unless no request would wait."""
+    stalls = []
+    budget = BackgroundBudget(stalled_s=lambda: sum(stalls))
+    throttle = Throttle(budget)
+
+    async def step():
+        await asyncio.sleep(0.01)
+        stalls.append(0.01)
+        await throttle.pace(0)
+
+    count_steps(budget, [step], request_interval_s)
+    assert sum(stalls) / 10 == pytest.approx(share, rel=0.05)
