@@ -1,0 +1,198 @@
+"""Tests of what a restore does to a live account if the store or the cluster has lost data."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+import pytest
+
+from damage_sweep import BackedUpSite, append, read_mail, run_target
+from mailraft.accounts.renaming.account import rename_account
+from mailraft.cluster.backup.format.archive import list_segment_names
+from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.restoring.recovery import restore_lost_mail
+from mailraft.cluster.backup.restoring.restore import (
+    UNFINISHED_ATTRIBUTE,
+    restore_cluster,
+)
+from mailraft.cluster.errors import ClusterError
+from mailraft.internal.v1 import backup_service_pb2 as pb
+from mailraft.node.consensus.forcing import FORCED_VERSION
+from mailraft.node.engine import keys
+from mailraft.wire import bodies, errors, limits, tokens
+
+HASH = "{SSHA}sgbW9fZo06qDRCKMbO0niHiwm6W3byVD"
+
+
+@pytest.fixture
+async def site(tmp_path):
+    """Yield a node on which alice has one message, and an empty store."""
+    async with run_target(tmp_path / "node") as (target, node):
+        await target.client.create_account("alice")
+        await append(target.client, "alice", b"first")
+        yield BackedUpSite(target, node, DirectoryStore(tmp_path / "store", create=True))
+
+
+async def test_a_gap_changes_nothing_unless_it_is_accepted(site):
+    """Even a partial restore expunges nothing, although it was given a time."""
+    await site.back_up()
+    await append(site.client, "alice", b"second")
+    at_ms = await site.archive()
+    site.store.delete(list_segment_names(site.store, site.cluster_id)[-1])
+    await site.expunge_first("alice")
+    for options in ({}, {"at_ms": at_ms}, {"mailbox": "INBOX"}, {"into": "bob"}):
+        with pytest.raises(ClusterError, match="last log segments are missing"):
+            await site.restore("alice", **options)
+    assert await read_mail(site.client) == {"alice": [b"second"]}
+    result = await site.restore("alice", at_ms=at_ms, accept_partial=True)
+    assert "the restore is partial" in result.notes[0]
+    assert await read_mail(site.client) == {"alice": [b"first", b"second"]}
+
+
+async def test_mail_that_is_not_archived_yet_is_kept(site):
+    """Only a restore to a chosen time expunges the mail that no backup has."""
+    await site.back_up()
+    at_ms = await site.archive()
+    await append(site.client, "alice", b"second")
+    assert (await site.restore("alice")).kept == 1
+    assert (await site.restore("alice", at_ms=at_ms)).expunged == 1
+
+
+async def test_a_lost_chunk_matters_only_for_missing_messages(site):
+    """The restore succeeds while the account has the message, and later refuses to do half."""
+    [chunk] = (await site.back_up()).shards[0].body_chunks
+    site.store.delete(chunk.name)
+    assert not (await site.restore("alice")).damaged
+    await site.expunge_first("alice")
+    await append(site.client, "alice", b"second")
+    with pytest.raises(DamagedBackupError, match=chunk.name):
+        await site.restore("alice")
+    assert await read_mail(site.client) == {"alice": [b"second"]}
+    [problem] = (await site.restore("alice", accept_partial=True)).damaged
+    assert chunk.name in problem
+
+
+@pytest.mark.parametrize("kind", ["state", "body_chunks"])
+async def test_a_cluster_restore_reads_all_shards_first(tmp_path, kind):
+    """Damage in the last shard keeps the first from being written, unless that is accepted."""
+    async with (
+        run_target(tmp_path / "old", shards=2) as (old, node),
+        run_target(tmp_path / "new") as (new, _),
+    ):
+        site = BackedUpSite(old, node, DirectoryStore(tmp_path / "store", create=True))
+        first, last = await site.create_accounts()
+        for name in (first, last):
+            await append(site.client, name, name.encode())
+        [chunk] = getattr((await site.back_up()).shards[-1], kind)
+        site.store.delete(chunk.name)
+        restore = partial(restore_cluster, site.store, site.cluster_id, new)
+        with pytest.raises(ClusterError, match=chunk.name):
+            await restore()
+        assert await read_mail(new.client) == {}
+        result = await restore(accept_partial=True)
+        [problem] = [*result.failed, *result.damaged]
+        assert chunk.name in problem
+        assert (await read_mail(new.client))[first] == [first.encode()]
+
+
+async def test_lost_bodies_are_repaired_in_place(site):
+    """Messages of one part and of several keep their ids, and a wrong copy is not stored."""
+    await append(site.client, "alice", random.Random(1).randbytes(2_500_000))
+    await site.back_up()
+    before = await read_mail(site.client)
+    engine = site.node._store
+    small, _ = (await site.client.list_messages("alice")).messages
+    for key, _ in list(engine.view(1).scan(keys.blob(0, 0), keys.blob(keys.INDEX_END, 0))):
+        engine.replace_body(1, *keys.parse_blob(key), b"damaged")
+    with pytest.raises(errors.BlobCorruptError):
+        await site.client.fetch_body("alice", small.id)
+
+    number = tokens.parse_message_id(small.id)
+    request = pb.RepairBodiesRequest(group=1, account_id="alice", messages=[number])
+    request.copies.add(message=number, stored=bodies.encode(b"wrong"))
+    assert (await site.target.nodes.repair_bodies(1, request, 60)).lost
+
+    result = await site.restore("alice")
+    assert (result.repaired, result.appended, result.damaged) == (2, 0, [])
+    assert await read_mail(site.client) == before
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+@pytest.mark.parametrize("is_disabled", [False, True])
+async def test_a_resumed_restore_returns_no_revoked_password(
+    site, monkeypatch, is_revoked, is_disabled
+):
+    """The restore resumes after a delivery, even if the account has no room for the marker."""
+    client = site.client
+    attributes = {f"key{number}": "value" for number in range(limits.ATTRIBUTES_MAX)}
+    await client.create_account("bob", attributes=attributes)
+    for name in ("", "phone"):
+        await client.set_password("bob", HASH, name=name)
+    if is_disabled:
+        await client.disable_account("bob")
+    await site.back_up()
+    await client.delete_account("bob")
+    set_password = client.set_password
+
+    async def set_only_one(*arguments, **options):
+        await set_password(*arguments, **options)
+        raise errors.UnavailableError("interrupted")
+
+    with monkeypatch.context() as patches:
+        patches.setattr(client, "set_password", set_only_one)
+        with pytest.raises(errors.UnavailableError):
+            await site.restore("bob")
+    await append(client, "bob", b"new")
+    if is_revoked:
+        await client.delete_password("bob")
+    await site.restore("bob")
+    names = [each.name for each in await client.list_passwords("bob")]
+    assert names == ([] if is_revoked else ["", "phone"])
+    assert dict((await client.get_account("bob")).attributes) == attributes
+
+
+async def test_a_marker_that_was_set_later_returns_no_password(site):
+    """An update of the account does not hide the revocation that preceded it."""
+    await site.client.set_password("alice", HASH)
+    await site.back_up()
+    await site.client.delete_password("alice")
+    await site.client.update_account("alice", attributes={UNFINISHED_ATTRIBUTE: "alice"})
+    assert "may have been revoked" in (await site.restore("alice")).notes[0]
+    assert not await site.client.list_passwords("alice")
+
+
+@pytest.mark.slow
+async def test_errors_after_a_rename_name_the_command_that_works(site):
+    """Both the old and the new name lead to the same suggestion."""
+    await site.back_up()
+    await rename_account(site.client, "alice", "anna")
+    for name, reason in (("alice", "ACCOUNT_EXISTS"), ("anna", "NO_ACCOUNT_THEN")):
+        with pytest.raises(ClusterError) as raised:
+            await site.restore(name)
+        assert raised.value.reason == reason
+        assert "restore account alice --into anna" in raised.value.hint
+
+
+@pytest.mark.parametrize("names", [None, ["alice", "gone", "reused"]])
+async def test_lost_mail_is_restored_to_many_accounts(site, names):
+    """No deleted account returns, and the new owner of a name gets no mail of the former one."""
+    client = site.client
+    for name in ("gone", "reused"):
+        await client.create_account(name)
+    await client.create_mailbox("reused", "Private")
+    lost = await client.create_mailbox("alice", "Lost")
+    await site.back_up()
+    await client.delete_mailbox("alice", lost.id)
+    for name in ("gone", "reused"):
+        await client.delete_account(name, force=True)
+    await client.create_account("reused")
+    restore = partial(restore_lost_mail, site.store, site.cluster_id, site.target, names)
+    with pytest.raises(ClusterError, match="no shard had a forced recovery"):
+        await restore()
+    site.target.map.shards[0].configuration_version = FORCED_VERSION
+    result = await restore()
+    assert [(each.account_id, each.mailboxes) for each in result.accounts] == [("alice", 1)]
+    assert sorted(each.split()[0] for each in result.notes) == ["gone", "reused"]
+    assert len(await client.list_mailboxes("reused")) == 1
