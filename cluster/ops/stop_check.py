@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import grpc
 
+from mailraft.cluster.errors import UnreachableError
 from mailraft.cluster.ops.nodes import MAP_TIMEOUT_S
 from mailraft.node.common.interfaces import META_GROUP
 from mailraft.v1 import admin_pb2, admin_pb2_grpc, cluster_pb2, cluster_pb2_grpc
@@ -20,9 +21,12 @@ LISTED_SHARDS_MAX = 10
 async def request_stop_check(
     servers: Sequence[str], credentials: AnyCredentials, node: cluster_pb2.Node
 ) -> admin_pb2.CheckSafeToStopResponse:
-    """Return the verdict of the first server that gives one. Raises MailraftError."""
+    """Return the verdict of the first server that gives one.
+
+    Raises MailraftError, or UnreachableError if the servers that respond are too old.
+    """
     request = admin_pb2.CheckSafeToStopRequest(node_id=node.id)
-    failure: errors.MailraftError = errors.UnavailableError("no server has completed the check")
+    failure: Exception = errors.UnavailableError("no server has completed the check")
     # The node itself is asked last, because it may be the one that cannot reach the others.
     for server in sorted(dict.fromkeys(servers), key=lambda each: each == node.address):
         try:
@@ -36,9 +40,9 @@ async def request_stop_check(
         except grpc.aio.AioRpcError as rpc_error:
             error = errors.from_rpc_error(rpc_error)
         if error.code is grpc.StatusCode.UNIMPLEMENTED:
-            failure = errors.UnimplementedError(
-                "this check needs a reachable node of release 0.7.0 or newer: until then, rely on "
-                "`mailraft cluster status`"
+            failure = UnreachableError(
+                "this check needs a reachable node of release 0.7.0 or newer",
+                "until then, rely on `mailraft cluster status`",
             )
         elif not isinstance(error, errors.UnavailableError | errors.TimedOutError):
             failure = error

@@ -366,7 +366,7 @@ async def _has_bucket(session: CommandSession, target: RestoreTarget) -> bool:
     """Return whether any node has a bucket. The first move names a node that has none."""
     from mailraft.cluster.ops.cold_storage import ColdStorageAdmin
 
-    async with ColdStorageAdmin(target.map, session.connection.credentials) as admin:
+    async with ColdStorageAdmin(target.map, session.node_credentials) as admin:
         return any(node.url for node in (await admin.fetch_status()).nodes)
 
 
@@ -377,7 +377,7 @@ async def _open_target(session: CommandSession) -> AsyncIterator[RestoreTarget]:
 
     async with (
         BackupNodeClient(
-            await session.operator.map(), session.connection.credentials, session.operator.map
+            await session.operator.map(), session.node_credentials, session.operator.map
         ) as nodes,
         session.connection.client() as client,
     ):
