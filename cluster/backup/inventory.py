@@ -14,10 +14,15 @@ from mailraft.cluster.backup.format.archive import (
 )
 from mailraft.cluster.backup.format.catalog import format_catalog_name, read_catalog
 from mailraft.cluster.backup.format.chunks import read_chunk
-from mailraft.cluster.backup.format.envelope import DamagedBackupError
-from mailraft.cluster.backup.format.manifest import ShardBackup, format_head_name, format_log_prefix
+from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, unseal
+from mailraft.cluster.backup.format.manifest import (
+    ShardBackup,
+    format_head_name,
+    format_log_prefix,
+    format_owner_name,
+)
 from mailraft.cluster.backup.format.segment_name import parse_link
-from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
+from mailraft.cluster.backup.format.store import ENCRYPTION_MARKER, BackupStore, NotStoredError
 from mailraft.cluster.backup.restoring.known_backups import KnownBackups
 
 # A request for a small file counts as this many bytes toward the limit of a check.
@@ -86,11 +91,14 @@ class StoreInventory:
             self.damaged[name] = str(NotStoredError.for_file(name))
 
     def _check_records(self) -> None:
-        """Check the head file, and those records that the stores of earlier releases lack."""
+        """Check the head file, and those records that a store need not have."""
         store = self.store
         head = format_head_name(self._cluster_id)
         copy = format_head_copy_name(self._cluster_id)
+        owner = format_owner_name(self._cluster_id)
         reads: list[_FileRead] = [
+            (ENCRYPTION_MARKER, partial(store.get, ENCRYPTION_MARKER)),
+            (owner, lambda: unseal(BackupFileKind.OWNER, owner, store.get(owner))),
             (head, partial(read_head_file, store, head)),
             (copy, partial(read_head_file, store, copy)),
             (format_catalog_name(self._cluster_id), partial(read_catalog, store, self._cluster_id)),

@@ -259,7 +259,8 @@ class DamageSweep:
         """Check that `backup verify` names the damage, and that `backup list` agrees with it."""
         site = self.site
         result = verify(site.store, site.cluster_id)
-        if case.kind in ("manifest", "segment", "state", "bodies", "head"):
+        is_optional = case.kind in ("head-copy", "catalog", "owner", "encryption")
+        if not is_optional or case.damage != "remove":
             self._check_cause(" ".join(result.problems))
         inventory = StoreInventory(site.store, site.cluster_id)
         assert not inventory.read_files(1 << 30)

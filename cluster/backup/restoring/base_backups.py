@@ -123,7 +123,7 @@ class BaseBackups:
             # The history may have lasted until the next backup, whose state lacks the lost writes.
             following = self.find_next(newest)
             last_ms = max(last_ms, following.began_ms - 1 if following else 0)
-        return max(last_ms, log.until_ms, self.clock_ms(newest))
+        return max(last_ms, log.until_ms, newest.began_ms, self.clock_ms(newest))
 
     def clock_ms(self, manifest: BackupManifest) -> int:
         """Return the highest timestamp of any command in the backup of this shard."""

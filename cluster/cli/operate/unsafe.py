@@ -317,7 +317,7 @@ def _print_next_steps(plan: RecoveryPlan, lost_bodies: int, *, repair_packs: boo
     if lost_bodies:
         steps.append(
             "list the lost bodies with mailraft check blobs, and recover them with "
-            "mailraft restore account --into"
+            "mailraft restore account --keep-new"
         )
     if plan.unreachable:
         steps.append("if fewer than three nodes are left, add some: mailraft node add ...")

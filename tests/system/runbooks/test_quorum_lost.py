@@ -95,14 +95,11 @@ async def assert_point_in_time_restore(
 
 
 async def run_runbook(site: BundleSite, arriving: DeliveryLoad) -> None:
-    """Run every command of the runbook, and repeat its restore command for each account."""
+    """Run every command of the runbook, while mail keeps arriving."""
     async for step in site.run("quorum-lost"):
         if step.typed:
             assert "recovered meta s1 s2" in step.output
             await arriving.wait_for_more(20)
-        if step.command.startswith("mailraft restore account alice"):
-            for account in set(ACCOUNTS) - {"alice"}:
-                await site.execute(f"{RESTORE} {account} --before-recovery", "mail1")
 
 
 async def test_recovery_requires_the_exact_confirmation(site: RunbookSite) -> None:

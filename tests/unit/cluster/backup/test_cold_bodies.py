@@ -155,6 +155,21 @@ async def test_a_backup_never_omits_a_cold_body_silently(
     assert f"{lost.live_bodies} bodies cannot be restored" in problem
 
 
+async def test_a_restore_in_place_repairs_cold_bodies(
+    cluster: ColdCluster, nodes: BackupNodeClient, store: DirectoryStore
+) -> None:
+    """The messages of a lost pack are readable again, and none is appended."""
+    await store_cold_messages(cluster, OLD[:3])
+    await create(nodes, store)
+    del cluster.objects[cluster.list_packs()[0].name]
+    mail = cluster.mail
+    target = RestoreTarget(mail, nodes)
+    result = await restore_account(store, cluster.map.cluster_id, target, "alice")
+    assert (result.repaired, result.appended) == (3, 0)
+    raws = [await mail.fetch_body("alice", each.id) async for each in mail.iter_messages("alice")]
+    assert sorted(raws) == sorted(OLD[:3])
+
+
 async def test_a_pack_that_dies_during_a_backup_is_not_lost(cluster: ColdCluster) -> None:
     """The backup must start again, even if it may skip lost bodies."""
     await store_cold_messages(cluster, OLD[:5])
