@@ -33,6 +33,7 @@ from mailraft.internal.v1 import (
 )
 from mailraft.node import services
 from mailraft.node.admin.backup import BackupService
+from mailraft.node.admin.backup_status import BackupStatusCollector, BackupStatusFile
 from mailraft.node.admin.cold_storage import ColdState, ColdStateCollector, ColdStorageService
 from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.admin.control import ControlService
@@ -634,6 +635,8 @@ class NodeServer:
             self._positions,
         )
         last_backup = LastBackupTime(options.data_dir)
+        backup_status = BackupStatusFile(options.data_dir)
+        options.registry.register(BackupStatusCollector(backup_status.read))
         control = ControlService(
             view,
             runtime,
@@ -650,6 +653,7 @@ class NodeServer:
             auto_rebalance=self._options.auto_rebalance,
             disk_device=options.data_dir.stat().st_dev,
             last_backup=last_backup,
+            backup_status=backup_status,
         )
         audit = AuditService(self._store, self._scrub, self._repairs, self.budget, self.pack_scrub)
         packs = PackService(
@@ -684,6 +688,7 @@ class NodeServer:
                 hold_log=self.archive_holds.record_read,
                 tokens=StoreTokens(options.data_dir),
                 last_backup=last_backup,
+                backup_status=backup_status,
                 on_log_read=self._metrics.backup_log_read.set_to_current_time,
             ),
             server,

@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 from mailraft.cluster.control.disk_alarms import SpaceAlarmCollector
 from mailraft.cluster.process.process_metrics import MailCertificateCollector, ProcessCollector
 from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.node.admin.backup_status import BackupStatusCollector
 from mailraft.node.admin.cold_storage import ColdState, ColdStateCollector
 from mailraft.node.admin.collector import NodeCollector
 from mailraft.node.common.metrics import NodeMetrics
@@ -72,6 +73,7 @@ def build_registries() -> list[CollectorRegistry]:
         quarantine_reason="",
     )
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
+    node.register(BackupStatusCollector(lambda: None))
     node.register(PageCache())
     node.register(QueryCache())
     node.register(

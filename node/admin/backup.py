@@ -18,6 +18,7 @@ import grpc
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import backup_service_pb2_grpc, command_pb2, record_pb2
 from mailraft.node.admin.backup_source import BackupSource
+from mailraft.node.admin.backup_status import BackupStatusFile
 from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.store_tokens import StoreTokens
 from mailraft.node.cold.access import ColdAccess, ColdOptions
@@ -74,6 +75,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         tokens: StoreTokens | None = None,
         last_backup: LastBackupTime | None = None,
         on_log_read: Callable[[], None] = lambda: None,
+        backup_status: BackupStatusFile | None = None,
     ) -> None:
         """Create the service.
 
@@ -85,6 +87,7 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         self._store, self._host, self._replicas = runtime.store, runtime.host, runtime.replicas
         self._tokens, self._last_backup, self._busy = tokens, last_backup, False
         self._on_log_read = on_log_read
+        self._backup_status = backup_status
         self._runtime = runtime
 
     async def ReadShard(  # noqa: N802  # the name of the RPC
@@ -195,6 +198,20 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             await errors.abort(context, errors.UnavailableError(f"cannot store the time: {error}"))
         return pb.RecordBackupResponse()
 
+    async def RecordStatus(  # noqa: N802  # the name of the RPC
+        self, request: pb.RecordStatusRequest, context: Context
+    ) -> pb.RecordStatusResponse:
+        try:
+            if self._backup_status is not None:
+                await asyncio.to_thread(self._backup_status.record, request.status)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+        except OSError as error:
+            await errors.abort(
+                context, errors.UnavailableError(f"cannot store the status: {error}")
+            )
+        return pb.RecordStatusResponse()
+
     async def CreateRestored(  # noqa: N802  # the name of the RPC
         self, request: pb.CreateRestoredRequest, context: Context
     ) -> pb.CreateRestoredResponse:
@@ -257,7 +274,12 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
             # The entries were compacted, possibly during this call.
             if not entries or entries[0].index != index + 1:
                 yield pb.ReadLogResponse(
-                    complete=True, gap=True, time_ms=time_ms, configuration_version=version
+                    complete=True,
+                    gap=True,
+                    applied_index=last,
+                    last_slot=last_slot,
+                    time_ms=time_ms,
+                    configuration_version=version,
                 )
                 return
             index = entries[-1].index

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 
 from mailraft.internal.v1 import control_pb2, control_pb2_grpc, raft_pb2
+from mailraft.node.admin.backup_status import BackupStatusFile
 from mailraft.node.admin.cold_storage import ColdState
 from mailraft.node.admin.last_backup import LastBackupTime
 from mailraft.node.admin.replica_sizes import estimate_replica_sizes, measure_live_bytes
@@ -59,6 +60,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         auto_rebalance: bool,
         disk_device: int,
         last_backup: LastBackupTime,
+        backup_status: BackupStatusFile,
     ) -> None:
         self._shard_clocks = shard_clocks
         self._view, self._runtime = view, runtime
@@ -66,6 +68,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
         self._lag, self._clocks, self._space, self._digests = lag, clocks, space, digests
         self._repairs, self._version, self._auto_rebalance = repairs, version, auto_rebalance
         self._cold, self._splitter, self._last_backup = cold, splitter, last_backup
+        self._backup_status = backup_status
         self._used_bytes, self._used_s = 0, float("-inf")
         self._disk_device = disk_device
         self._copy_space = runtime.copy_space
@@ -109,6 +112,7 @@ class ControlService(control_pb2_grpc.ControlServiceServicer):
             kept_copies=self._repairs.copies.kept_names,
             auto_rebalance=self._auto_rebalance,
             last_backup_time_ms=self._last_backup.time_ms,
+            backup_status=self._backup_status.read(),
             cold_problem=self._cold.monitor.problem,
             cold_stalled_shards=sorted(stalled),
             cold_shared_shards=self._cold.list_shared(),

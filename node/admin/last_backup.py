@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,13 +18,25 @@ class LastBackupTime:
 
     def __init__(self, directory: Path) -> None:
         self._path, self._mutex = directory / FILE_NAME, threading.Lock()
-        self.time_ms = 0
+        self._time_ms = 0
+        self._recorded_s: float | None = None  # This is a monotonic time.
         with suppress(OSError):
             if (text := self._path.read_bytes()).isdigit() and len(text) <= _DIGITS_MAX:
-                self.time_ms = int(text)
+                self._time_ms = int(text)
+
+    @property
+    def time_ms(self) -> int:
+        """The time of the last backup. One from a clock that was ahead is corrected, or else 0."""
+        now_ms = time.time_ns() // 1_000_000
+        if self._time_ms > now_ms:
+            if self._recorded_s is None:
+                return 0
+            return now_ms - int((time.monotonic() - self._recorded_s) * 1000)
+        return self._time_ms
 
     def record(self, time_ms: int) -> None:
         """Store the time durably. This method blocks. Raises OSError."""
         with self._mutex:
             private_files.replace(self._path, str(time_ms).encode())
-            self.time_ms = time_ms
+            self._time_ms = time_ms
+            self._recorded_s = time.monotonic()

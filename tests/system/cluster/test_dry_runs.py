@@ -92,6 +92,7 @@ ARGUMENTS = {
     "backup create": "--store new-store",
     "backup stream": "--store store --keep 1",
     "backup prune": "--store store --keep 1",
+    "backup clear-alarms": "",
     "backup create-key": "--key-file new-key",
     "backup rotate-key": "--key-file key",
     "backup retire-key": "{old_key} --store encrypted --key-file key",
