@@ -31,3 +31,15 @@ def test_the_service_knows_every_host(tmp_path: Path, monkeypatch: pytest.Monkey
     servers = tomllib.loads(files["gateway.toml"])["server"]
     assert len(servers.split(",")) == 3
     assert f'MAILRAFT_SERVER="{servers}"' in files["backup.env"]
+
+
+def test_retention_and_rates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service gets each option, and a retention that would never apply is rejected."""
+    admin = Administrator(tmp_path, monkeypatch)
+    values = ("keep_weekly=4", "keep_monthly=12", "rate=20", "verify_rate=2")
+    admin.create(
+        *name_hosts(1), "--backup=mail1:/srv/backup", *(f"--set=backup.{each}" for each in values)
+    )
+    files = {Path(path).name: text.decode() for path, text in admin.read_bundle("mail1").items()}
+    assert "--keep-weekly 4 --keep-monthly 12 --rate 20 --verify-rate 2" in files["backup.env"]
+    assert "keep is 0" in admin.read_error("--set=backup.keep=0")
