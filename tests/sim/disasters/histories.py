@@ -9,7 +9,14 @@ from random import Random
 from typing import Any
 
 from tests.sim.cold.storage import use_small_commands
-from tests.sim.disasters import cold_checks, cold_steps, disk_steps, steps, witness_steps
+from tests.sim.disasters import (
+    clock_steps,
+    cold_checks,
+    cold_steps,
+    disk_steps,
+    steps,
+    witness_steps,
+)
 from tests.sim.disasters.cold_history import ColdHistory
 from tests.sim.disasters.history import (
     DisasterHistory,
@@ -24,7 +31,7 @@ from tests.sim.disasters.product import without_pauses
 # The ranges for the number of client steps between two events, and of events per history.
 CLIENT_STEPS = (1, 5)
 EVENTS = (4, 8)
-ALL_STEPS = {**steps.STEPS, **witness_steps.EVENTS, **disk_steps.EVENTS}
+ALL_STEPS = {**steps.STEPS, **witness_steps.EVENTS, **disk_steps.EVENTS, **clock_steps.EVENTS}
 BUCKET_STEPS: dict[str, Any] = {**ALL_STEPS, **cold_steps.STEPS}
 
 
@@ -82,6 +89,11 @@ def draw_plan(seed: int, *only: str, witness: bool = False, bucket: bool = False
     if not only:
         at = rng.randrange(len(planned))
         planned = (*planned[:at], PlannedStep(disk_steps.MOVE, rng.getrandbits(32)), *planned[at:])
+    # A history with a bucket skips days to end grace periods, which would then count as jumps.
+    if not only and not bucket:
+        at = rng.randrange(len(planned))
+        step = PlannedStep(clock_steps.WRONG_CLOCK, rng.getrandbits(32))
+        planned = (*planned[:at], step, *planned[at:])
     return HistoryPlan(seed, planned, witness, bucket)
 
 

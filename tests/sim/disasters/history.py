@@ -65,6 +65,7 @@ class ViolationKind(enum.StrEnum):
     UNSAFE_DELETION = "a pack was deleted before its grace period ended, or despite a fence"
     NOT_CONVERGED = "the bucket does not come to hold exactly the old mail that still exists"
     DISK_FILLED = "a copy that the controller started has filled a disk"
+    PURGED_EARLY = "an expunged message cannot be undeleted within its window"
     UNEXPECTED_ERROR = "an operation that must succeed raised an error"
 
 
@@ -116,6 +117,7 @@ class HistoryCounts:
     destroyed: bool = False  # the history ended because no full replica remained
     events: Counter[str] = field(default_factory=Counter)
     disks: Counter[str] = field(default_factory=Counter)  # the copies to small disks
+    clocks: Counter[str] = field(default_factory=Counter)  # the wrong clocks and their effects
     cold: Counter[str] = field(default_factory=Counter)  # the faults and work of cold storage
 
 
@@ -244,7 +246,7 @@ class DisasterHistory:
 
     def list_purged(self, account: str) -> set[int]:
         """Return the messages that an account once had, and that can no longer be undeleted."""
-        return set()  # No maintenance runs in a history without a bucket.
+        return set()  # No undelete window ends in a history without a bucket.
 
     async def begin(self) -> None:
         """Start the cluster and create the accounts."""
