@@ -291,6 +291,7 @@ class NodeServer:
             self._runtime.replicas.values,
             self._clocks,
             now_s=self.now_s,
+            set_conflict_s=self._metrics.clock_conflict.set,
             feature_level=lambda: self.cluster.feature_level,
         )
 

@@ -76,6 +76,16 @@ RUNBOOKS: Mapping[str, AlarmRunbook] = {
         ("mailraft doctor --only clock",),
         "docs/alerts.md#mailraftclockoff",
     ),
+    "client-clock-off": AlarmRunbook(
+        "Synchronize the clocks of the gateways, the clients and the nodes with an NTP server.",
+        ("mailraft doctor --only clock",),
+        "docs/runbooks/wrong-clock.md",
+    ),
+    "shard-clock-ahead": AlarmRunbook(
+        "Correct the clocks of the nodes. If the alarm persists, rewind those of the shards.",
+        ("mailraft clock rewind",),
+        "docs/runbooks/wrong-clock.md",
+    ),
     "disk-full": _DISK,
     "disk-nearly-full": _DISK,
     "waiting-for-space": AlarmRunbook(

@@ -112,6 +112,13 @@ groups:
         annotations:
           summary: "the clock of {{ $labels.instance }} differs from its peers by {{ $value | humanizeDuration }}"
 
+      - alert: MailraftClockBlocksWrites
+        expr: mailraft_clock_conflict_seconds > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the time of a shard or client differs from {{ $labels.instance }} by {{ $value | humanizeDuration }}"
+
       - alert: MailraftLoopHeld
         expr: mailraft_loop_lag_seconds > 0.25
         for: 1m

@@ -35,11 +35,13 @@ class ShardClockKeeper(clock_pb2_grpc.ClockServiceServicer):
         *,
         now_s: Callable[[], float],
         feature_level: Callable[[], int],
+        set_conflict_s: Callable[[float], None] = lambda _: None,
     ) -> None:
         self._replicas = replicas
         self._clocks = clocks
         self._now_s = now_s
         self._feature_level = feature_level
+        self._set_conflict_s = set_conflict_s
         self._client_ahead_ms = 0
         self._client_alarm_end_s = -math.inf
 
@@ -54,6 +56,8 @@ class ShardClockKeeper(clock_pb2_grpc.ClockServiceServicer):
 
     async def run_round(self) -> bool:
         """Propose one command to each group that needs it, and return whether any did."""
+        report = self.build_report()
+        self._set_conflict_s(max(report.ahead_ms, abs(report.client_ahead_ms)) / 1000)
         try:
             now_ms = self._read_trusted_ms()
         except (errors.NoLeaderError, errors.FeatureNotEnabledError):

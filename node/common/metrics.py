@@ -194,6 +194,12 @@ class NodeMetrics:
         )
         self.cold = ColdMetrics(registry)
         self.background = BackgroundMetrics(registry)
+        self.clock_conflict = Gauge(
+            "mailraft_clock_conflict_seconds",
+            "Seconds by which the clock of a shard that this node leads, or the time of a recently "
+            "rejected write, differs from this node's clock. It is 0 within the tolerated skew.",
+            registry=registry,
+        )
         self.clock_skew = Gauge(
             "mailraft_clock_skew_seconds",
             "Seconds by which this node's wall clock is ahead of its peers' clocks, or of "

@@ -83,6 +83,7 @@ ARGUMENTS = {
     "job cancel": "j1",
     "check perf": "",
     "check repair": "",
+    "clock rewind": "",
     "index rebuild": "",
     "cold enable": "--after 90d",
     "cold claim": "",

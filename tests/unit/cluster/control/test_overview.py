@@ -149,6 +149,21 @@ def test_a_node_that_reports_a_problem(alarm: str, message: str) -> None:
     assert node_alarm.severity == admin_pb2.ALARM_SEVERITY_WARNING
 
 
+@pytest.mark.parametrize(("level", "command"), [(5, "upgrade finalize"), (6, "clock rewind")])
+def test_wrong_clocks_raise_alarms(level: int, command: str) -> None:
+    """A shard whose clock blocks all writes is critical, and its alarm names the remedy."""
+    observed = make_observation()
+    observed.map.feature_level = level
+    clocks = observed.reports[1].clocks
+    clocks.ahead_groups.append(1)
+    clocks.ahead_ms = 8 * 86_400_000
+    clocks.client_ahead_ms = 7_200_000
+    alarms = {each.id: each for each in build_overview(observed).alarms}
+    assert alarms["shard-clock-ahead"].severity == admin_pb2.ALARM_SEVERITY_CRITICAL
+    assert command in alarms["shard-clock-ahead"].message
+    assert "+7200 s" in alarms["client-clock-off"].message
+
+
 def test_many_shards_are_not_all_named() -> None:
     """An alarm's message names only a few shards, but its `shards` field lists all of them."""
     before = make_observation()
