@@ -197,7 +197,7 @@ def test_a_small_disk_can_rewrite_its_blob_files_within_its_reserve(disk, monkey
     disk.restart()
     disk.add(20, 200_000)
     disk.store.flush_memtables()
-    disk.delete(2)
+    disk.delete(3)
     assert disk.store.collect_garbage(0.0)
 
 
