@@ -75,6 +75,7 @@ class BackgroundRunner:
         while True:
             if task.wakeup is not None:
                 task.wakeup.clear()
+            has_more: bool | None = False
             try:
                 has_more = await _run_measured(task.run_round())
             except Exception as error:

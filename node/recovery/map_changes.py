@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
 
 from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import ClusterView
@@ -17,18 +16,12 @@ MAP_WAIT_S = 15.0
 REMOVAL_POLL_S = 1.0
 
 
-class WatchedView(ClusterView, Protocol):
-    """A view of the cluster map that can wait for the next map."""
-
-    async def wait_newer(self, epoch: int, timeout_s: float, /) -> object: ...
-
-
 class MapAdopter:
     """Applies each new cluster map to a node, and then calls the `listeners`."""
 
     def __init__(
         self,
-        view: WatchedView,
+        view: ClusterView,
         runtime: Runtime,
         hosting: ReplicaManager,
         removal: RemovalPolicy,
