@@ -93,9 +93,13 @@ def _has_space_for_everything(observed: ClusterObservation) -> bool:
 
 
 def _get_least_available(observed: ClusterObservation) -> float:
+    receivers = _list_receivers(observed)
+    return min((observed.budget.get_available(each.id) for each in receivers), default=0)
+
+
+def _list_receivers(observed: ClusterObservation) -> list[PlacementNode]:
     nodes = map(PlacementNode.from_proto, observed.map.nodes)
-    receivers = [each.id for each in nodes if each.can_accept and not each.witness]
-    return min(map(observed.budget.get_available, receivers), default=0)
+    return [each for each in nodes if each.can_accept and not each.witness]
 
 
 def _iter_unrecoverable_losses(
@@ -116,9 +120,29 @@ def _iter_unrecoverable_losses(
             if is_full_voter and each.node_id in disks and shard.id not in moving:
                 moves[disks[each.node_id]].append(ReplicaMove(shard.id, None, each.node_id))
     least_bytes = _get_least_available(observed)
+    space_by_zone = _list_host_space(observed)
+    zones = {each.id: each.zone for each in observed.map.nodes}
     for disk, needed in moves.items():
-        if sum(budget.estimate_copy(each.shard) for each in needed) <= least_bytes:
-            continue
         lost = {node for node in disks if disks[node] == disk}
+        sizes = [budget.estimate_copy(each.shard) for each in needed]
+        # A plan for each disk is slow, so two sufficient conditions come first. Any host of the
+        # same zone may take a replica, except those with that shard, which may be the emptiest.
+        hosts = space_by_zone[zones[min(lost)]][observed.settings.replicas_per_shard :]
+        largest_bytes = max(1, *sizes)
+        places = sum(int(min(len(sizes), each / largest_bytes)) for each in hosts)
+        if sum(sizes) <= least_bytes or places >= len(sizes):
+            continue
         if shortages := find_shortages_after_loss(observed, needed, lost):
             yield lost, shortages
+
+
+def _list_host_space(observed: ClusterObservation) -> defaultdict[str, list[float]]:
+    """Return the available space on one disk of each host, by zone and in descending order."""
+    hosts = {each.host_key: each for each in _list_receivers(observed)}
+    zones = defaultdict[str, list[float]](list)
+    for node in hosts.values():
+        if observed.is_reachable(node.id):
+            zones[node.zone].append(max(0, observed.budget.get_available(node.id)))
+    for available in zones.values():
+        available.sort(reverse=True)
+    return zones

@@ -15,7 +15,7 @@ from mailraft.cluster.control.observed import ClusterObservation
 from mailraft.cluster.control.topology.placement import ReplicaMove
 from mailraft.cluster.control.topology.witnesses import count_possible_replicas, select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode, Topology
-from mailraft.node.common.interfaces import META_GROUP, GroupId
+from mailraft.node.common.interfaces import META_GROUP, GroupId, is_witness
 from mailraft.v1 import cluster_pb2
 
 
@@ -67,7 +67,11 @@ def find_shortages_after_loss(
 def plan_shedding(observed: ClusterObservation) -> list[ReplicaMove]:
     """Return one move off each disk that has lacked space for a while, if another has plenty."""
     trends = observed.trends
-    donors = trends.crowded_nodes | {node for node, _ in trends.starved_copies}
+    donors = {node for node, _ in trends.starved_copies}
+    if trends.crowded_nodes and any(
+        observed.budget.get_available(each, get_balance_floor) > 0 for each in observed.reports
+    ):
+        donors |= trends.crowded_nodes
     is_enabled = observed.settings.replace_after_ms > 0
     topology = _build_topology(observed, set()) if donors and is_enabled else None
     if topology is None:
@@ -94,10 +98,13 @@ def _iter_shards_to_shed(
     observed: ClusterObservation, node: int
 ) -> Iterator[tuple[GroupId, Floor]]:
     """Yield the replicas of a node that cannot catch up, and then its others, largest first."""
+    replicas = observed.reports[node].replicas
+    groups = [observed.group(each.group) for each in replicas if not is_witness(each.replica_id)]
     shards = [
         shard.id
-        for shard in observed.map.shards
-        if any(each.node_id == node and not each.witness for each in shard.replicas)
+        for shard in groups
+        if shard is not None
+        and shard.id != META_GROUP
         # A shard has one move at a time, which the replacement of a failed replica needs more.
         and all(observed.is_reachable(each.node_id) for each in shard.replicas)
         and node in _list_voter_nodes(shard)
