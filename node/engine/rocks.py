@@ -333,6 +333,7 @@ class RocksBackend:
         with self._collecting:
             if self._db is None:
                 return False
+            self._require_flush_space(keys.BODY)
             try:
                 return self._collect(share)
             except Exception as error:
@@ -342,6 +343,7 @@ class RocksBackend:
         with self._collecting:
             if self._db is None:
                 return
+            self._require_flush_space(family)
             try:
                 _compact(self._families[family], BottommostLevelCompaction.skip(), start, end)
             except Exception as error:
@@ -393,6 +395,7 @@ class RocksBackend:
         with self._collecting:
             if self._db is None:
                 return
+            self._require_flush_space(*keys.COLUMN_FAMILIES)
             try:
                 for name in keys.COLUMN_FAMILIES:
                     self._families[name].flush(wait=True)
@@ -413,6 +416,18 @@ class RocksBackend:
                         _compact(family, BottommostLevelCompaction.force_optimized())
             except Exception as error:
                 raise self._on_write_error("compact", error) from error
+
+    def _require_flush_space(self, *families: str) -> None:
+        """Raise NoSpaceError unless the memtables of some column families fit on the disk.
+
+        A compaction begins with a flush, and RocksDB rejects all writes after a flush has failed.
+        """
+        name = "rocksdb.cur-size-all-mem-tables"
+        size_bytes = sum(self._families[each].property_int_value(name) or 0 for each in families)
+        if size_bytes > self.usage().free_bytes:
+            raise NoSpaceError(
+                f"flushing the memtables needs {(size_bytes >> 20) + 1} MiB of free disk space"
+            )
 
     def _collect(self, share: float) -> bool:
         """Run one garbage collection step, and return whether it rewrote any files.

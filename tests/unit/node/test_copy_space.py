@@ -16,13 +16,16 @@ from mailraft.node.consensus.compaction import CompactionLimits
 from mailraft.node.consensus.host import RaftHost
 from mailraft.node.consensus.messages import FrameReceived
 from mailraft.node.consensus.settings import RaftSettings
+from mailraft.node.engine import keys
 from mailraft.node.engine.backend import DiskUsage
+from mailraft.node.engine.errors import NoSpaceError
 from mailraft.node.engine.store import NodeStore
 from mailraft.node.peers import snapshot_sender
 from mailraft.node.peers.snapshot_receiver import SnapshotReceiver
 from mailraft.node.recovery.copy_import import import_copy
 from mailraft.node.repair import copy_reader
 from mailraft.node.runtime.copy_space import CopySpaceError
+from mailraft.node.runtime.dropped_replicas import reclaim_once
 from mailraft.node.runtime.loop import Runtime, now_s
 from mailraft.node.runtime.splitter import Splitter
 from three_nodes import SHARD, ThreeNodes, wait_until
@@ -120,6 +123,18 @@ async def test_a_recovery_import_that_does_not_fit_is_deleted(runtime):
     with pytest.raises(CopySpaceError):
         await import_copy(runtime, VOTING, read_frames(), (1, 1))
     assert runtime.store.list_dropped()
+
+
+async def test_a_removed_replica_is_reclaimed_only_if_the_flush_fits(runtime, monkeypatch):
+    """A flush that ran out of space would end the node that has just shed the replica."""
+    store = runtime.store
+    store.load_rows(LEARNING, keys.BODY, [(b"body", bytes(2 * MIB))])
+    store.remove_group(LEARNING)
+    with monkeypatch.context() as patch:
+        patch.setattr(store._backend, "usage", lambda: DiskUsage(1_000 * MIB, MIB))
+        with pytest.raises(NoSpaceError, match="flushing the memtables needs"):
+            await reclaim_once(store)
+    assert await reclaim_once(store)
 
 
 def test_the_estimate_omits_cold_mail_garbage_and_partial_copies():
