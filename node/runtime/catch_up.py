@@ -24,7 +24,7 @@ def drop_appends_without_space(events: Iterable[Event], host: RaftHost, space: C
             continue
         dropped = []
         for position, envelope in enumerate(event.frame.envelopes):
-            size_bytes = _measure_catch_up(envelope.append_entries)
+            size_bytes = _measure_catch_up(host, envelope)
             if not size_bytes:
                 continue
             progress = space.get_progress(envelope.group)
@@ -51,8 +51,12 @@ def is_voting(host: RaftHost, group: GroupId) -> bool:
     return position is not None and position.replica in position.voters and not position.rejoining
 
 
-def _measure_catch_up(append: raft_pb2.AppendEntries) -> int:
-    """Return the size of an append's bodies if its first entry is committed, and otherwise 0."""
+def _measure_catch_up(host: RaftHost, envelope: raft_pb2.Envelope) -> int:
+    """Return the size of an append's new bodies if its first entry is committed, or else 0."""
+    append = envelope.append_entries
     if append.commit_index <= append.prev_log_index:
         return 0
-    return sum(len(body) for entry in append.entries for body in entry.bodies)
+    # After a timeout, a leader sends entries again that the follower has and will not write.
+    _, last_index = host.log_end(envelope.group)
+    new_entries = (each for each in append.entries if each.index > last_index)
+    return sum(len(body) for entry in new_entries for body in entry.bodies)

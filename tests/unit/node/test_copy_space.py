@@ -75,12 +75,22 @@ async def test_a_catch_up_stops_where_it_no_longer_fits(
     append = {
         "prev_log_index": 1,
         "commit_index": commit_index,
-        "entries": [{"bodies": [bytes(MIB)]}],
+        "entries": [{"index": 2, "bodies": [bytes(MIB)]}],
     }
     frame = raft_pb2.ExchangeRequest(envelopes=[{"group": group, "append_entries": append}] * 3)
     runtime.submit(FrameReceived(2, 1, frame))
     runtime._step()
     assert len(frame.envelopes) == kept
+
+
+async def test_entries_that_the_log_has_need_no_space(runtime):
+    """A leader that repeats them must get a reply, or the follower would never receive more."""
+    set_free_space(runtime.store, 1)
+    append = {"commit_index": 9, "entries": [{"index": 1, "bodies": [bytes(MIB)]}]}
+    frame = raft_pb2.ExchangeRequest(envelopes=[{"group": VOTING, "append_entries": append}])
+    runtime.submit(FrameReceived(2, 1, frame))
+    runtime._step()
+    assert frame.envelopes
 
 
 async def test_two_snapshots_are_not_promised_the_same_space(runtime):
