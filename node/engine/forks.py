@@ -206,6 +206,11 @@ class Forks:
         self._write(batch)
         del self.by_parent[parent]
 
+    def mirror(self, batch: WriteBatchBuilder, parent: GroupId) -> WriteBatchBuilder:
+        """Return a builder that adds a replica's changes to `batch`, also for its fork if any."""
+        fork = self.by_parent.get(parent)
+        return batch if fork is None else _MirroredBatch(batch, fork, self._cursors.get(parent))
+
     def execute(self, batch: WriteBatchBuilder, state: GroupState, write: Write) -> bool:
         """Execute a write of a replica that has a fork, and return whether that ends the fork."""
         fork = self.by_parent[state.group]
@@ -213,7 +218,7 @@ class Forks:
             execute_write(self._backend, self._generations, batch, state, write)
             self._delete(batch, state.group, fork)
             return True
-        mirrored = _MirroredBatch(batch, fork, self._cursors.get(state.group))
+        mirrored = self.mirror(batch, state.group)
         execute_write(self._backend, self._generations, mirrored, state, write)
         effects = write.effects if isinstance(write, ApplyWrite) else ()
         if not (isinstance(effects, tuple) and effects and isinstance(effects[-1], CommitFork)):

@@ -284,7 +284,8 @@ class NodeStore:
     def replace_body(self, group: GroupId, index: int, ordinal: int, stored: bytes) -> None:
         """Store a lost body again. The caller has verified it against its record in the state."""
         batch = self._backend.batch()
-        batch.put(keys.BODY, keys.body(group, self.generation(group), index, ordinal), stored)
+        key = keys.body(group, self.generation(group), index, ordinal)
+        self.forks.mirror(batch, group).put(keys.BODY, key, stored)
         self._write(batch)
 
     def generation(self, group: GroupId) -> int:

@@ -76,6 +76,16 @@ def test_a_fork_includes_the_writes_during_each_read(store, monkeypatch, limit):
     check_fork(store)
 
 
+async def test_a_repaired_body_reaches_the_fork(store):
+    """A restore repairs bodies without the log, both behind the cursor and ahead of it."""
+    store.forks.begin(GROUP, OTHER, 1)
+    await disk_reads.copy_fork_step(store, GROUP)
+    for index in (2, 30):
+        store.replace_body(GROUP, index, 0, b"repaired")
+    await finish_copy(store)
+    check_fork(store)
+
+
 async def test_a_step_of_a_dropped_fork_is_discarded(store):
     """The step would make the next fork skip the rows before it."""
     store.forks.begin(GROUP, OTHER, 1)
