@@ -50,18 +50,7 @@ async def check_safe_to_stop(
 
     Example: mailraft check safe-to-stop n3 --wait 300
     """
-    deadline_s = time.monotonic() + wait_s
-    while True:
-        try:
-            target, response = await _check_once(session, node)
-        except (errors.UnavailableError, errors.TimedOutError):
-            if time.monotonic() >= deadline_s:
-                raise
-        else:
-            is_final = all(each.kind in _PERMANENT for each in response.obstacles)
-            if is_final or time.monotonic() >= deadline_s:
-                break
-        await asyncio.sleep(RETRY_DELAY_S)
+    target, response = await _check_until(session, node, time.monotonic() + wait_s)
     verdict = _choose_verdict(response)
     text, exit_code = _VERDICTS[verdict]
     lines = [f"{verdict} {target.name} {text}", *describe_obstacles(response.obstacles)]
@@ -73,6 +62,23 @@ async def check_safe_to_stop(
     }
     session.print_result("\n".join(lines), document)
     raise typer.Exit(exit_code)
+
+
+async def _check_until(
+    session: CommandSession, name: str, deadline_s: float
+) -> tuple[cluster_pb2.Node, admin_pb2.CheckSafeToStopResponse]:
+    """Repeat the check until no temporary obstacle remains, or until the deadline."""
+    while True:
+        try:
+            node, response = await _check_once(session, name)
+        except (errors.UnavailableError, errors.TimedOutError):
+            if time.monotonic() >= deadline_s:
+                raise
+        else:
+            is_final = all(each.kind in _PERMANENT for each in response.obstacles)
+            if is_final or time.monotonic() >= deadline_s:
+                return node, response
+        await asyncio.sleep(RETRY_DELAY_S)
 
 
 async def _check_once(
