@@ -105,6 +105,16 @@ def check_request_id(request_id: bytes, now_ms: int) -> None:
         )
 
 
+def accepts_request_id(view: View, request_id: bytes, time_ms: int) -> bool:
+    """Return whether a command that is proposed at `time_ms` can have this request id."""
+    try:
+        check_request_id(request_id, max(time_ms, jumps.read_clock_ms(view)))
+        check_request_floor(Transaction(view), request_id)
+    except MailstoreError:
+        return False
+    return True
+
+
 def find_duplicate_request(
     txn: Transaction, request_id: bytes, account: bytes, fingerprint: bytes
 ) -> record_pb2.RequestRecord | None:

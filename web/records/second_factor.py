@@ -22,7 +22,7 @@ RECOVERY_CODES: Final = 10
 FAILURES_MAX: Final = 5
 LOCK_MIN_MS, LOCK_MAX_MS = 60_000, 86_400_000
 # A stored time that is further ahead comes from a wrong clock. A process that is itself this far
-# behind cannot store an attempt, and therefore reveals no verdict.
+# behind gets an error when it stores the attempt, and therefore reveals no verdict.
 _AHEAD_MAX_MS: Final = 600_000
 _RECOVERY_ALPHABET: Final = "abcdefghjkmnpqrstuvwxyz23456789"  # No two characters look alike.
 

@@ -103,4 +103,4 @@ class ColdMessageMover:
 
     def _has_recent_split(self) -> bool:
         origins = collect_origins(self._client.nodes.map).values()
-        return any(time.time() < each.split_time_ms / 1000 + _SPLIT_S_MAX for each in origins)
+        return any(abs(time.time() - each.split_time_ms / 1000) < _SPLIT_S_MAX for each in origins)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from mailraft.internal.v1 import command_pb2, split_pb2
 from mailraft.node.common.interfaces import Proposal
+from mailraft.node.mailstore import shard_clock
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.commands import affected_accounts
 from mailraft.node.replica.proposals import CommitResult
@@ -213,7 +214,7 @@ async def write_all(
     level ACCEPTED, `proposals` must contain exactly one command, and its result may be pending.
     """
     level.check(replica)
-    if level.is_accepted_level and not _needs_reply(replica, _get_command(proposals[0])):
+    if level.is_accepted_level and not _needs_reply(replica, _get_command(proposals[0]), call):
         [proposal] = proposals
         await _accept(replica, proposal, call)
         # A split may have overtaken the command, which is then repeated to learn its outcome.
@@ -368,7 +369,7 @@ def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Hand
         call.node.admit(replica, commands[0])
 
 
-def _needs_reply(replica: Replica, command: command_pb2.Command) -> bool:
+def _needs_reply(replica: Replica, command: command_pb2.Command, call: HandlerCall) -> bool:
     """Return whether the command must be served at QUORUM although ACCEPTED was requested."""
     return (
         _selects_by_uid(command)
@@ -376,6 +377,8 @@ def _needs_reply(replica: Replica, command: command_pb2.Command) -> bool:
         or command.HasField("set_rights")  # A revocation must not be lost.
         or incarnations.needs_replacement_id(replica.view, command)
         or _may_follow_split(replica, command)
+        # With a wrong clock, every write would be acknowledged and then rejected.
+        or not shard_clock.accepts_request_id(replica.view, command.request_id, call.node.wall_ms())
     )
 
 

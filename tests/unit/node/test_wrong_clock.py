@@ -12,7 +12,7 @@ from tests.unit.gateway.test_lmtp_delivery import DELIVERED, send
 
 from document_audit import audit_documents
 from mailraft.accounts.addresses import former_names
-from mailraft.client import AsyncClient, MailboxRole, PutDocument, errors
+from mailraft.client import Ack, AsyncClient, MailboxRole, PutDocument, errors
 from mailraft.client.ids import request_ids
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
@@ -177,6 +177,14 @@ async def test_a_retry_is_recognized_after_a_rewind(host):
     await host.jump(1000 - YEAR_MS)
     await host.deliver(request_id=request_id)
     assert len(await host.list_ids()) == 1
+
+
+async def test_a_write_with_a_wrong_time_is_not_acknowledged(host, monkeypatch):
+    """Even at the level ACCEPTED, a client whose clock is ahead learns of the rejection."""
+    monkeypatch.setattr(host.node, "policy", lambda: cluster_pb2.LevelPolicy(allow_accepted=True))
+    request_id = (host.now_ms + HOUR_MS).to_bytes(6) + request_ids.next()[6:]
+    with pytest.raises(errors.BadFieldError, match="clock"):
+        await host.client.create_mailbox("ann", "Work", request_id=request_id, ack=Ack.ACCEPTED)
 
 
 async def test_a_shard_that_an_old_release_pushed_ahead_recovers(old_host):

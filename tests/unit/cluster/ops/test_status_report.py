@@ -38,6 +38,7 @@ def test_every_alarm_has_a_runbook() -> None:
     files = (
         "cluster/control/overview.py",
         "cluster/control/backup_alarms.py",
+        "cluster/control/clock_alarms.py",
         "cluster/ops/status.py",
     )
     source = "".join((ROOT / each).read_text() for each in files)
