@@ -246,7 +246,6 @@ class NodeServer:
             self._snapshot_receiver = SnapshotReceiver(maps, runtime)
             self._channels = ChannelCache(options.credentials)
             self._positions = PositionExchange(maps, runtime, self._channels)
-            self._voting = VotingMonitor(maps, runtime, DiskProbe(directory, now_s))
             # Open the replicas.
             files = FileDamageHandler(directory, maps, self._abort)
             self._store.on_damage(files.on_damage)
@@ -273,6 +272,10 @@ class NodeServer:
             resources.callback(self.cold.close)
             self._scrub = self._new_scrub(files)
             self._cleanups.callback(resources.pop_all().close)
+
+    @cached_property
+    def _voting(self) -> VotingMonitor:
+        return VotingMonitor(self.cluster, self._runtime, DiskProbe(self._options.data_dir, now_s))
 
     def _new_splitter(self) -> Splitter:
         splitter = Splitter(

@@ -27,6 +27,7 @@ READ_ONLY = {
         "shard list",
     ),
     *("shard show", "rebalance plan", "job list", "job show", "alarm list", "check hash"),
+    "check safe-to-stop",
     *("check blobs", "check health", "backup list", "backup verify", "settings get"),
     *("config check", "audit tail", "certs list", "upgrade status", "downgrade validate"),
     *(
