@@ -104,7 +104,7 @@ figures: $(VENV) ## measure and write all published figures, resumably (90 minut
 BENCHMARKS := bulk cold compare failover growth imap imap-first-syncs imap-growth imap-idle \
 	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
 	many-accounts many-shards micro placement pop3 profile query rehearse scale search sieve \
-	tradeoffs web-accounts witness written
+	slow-disk tradeoffs web-accounts witness written
 .PHONY: $(BENCHMARKS)
 $(BENCHMARKS):
 	@$(MAKE) bench NAME=$@
