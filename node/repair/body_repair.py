@@ -67,7 +67,7 @@ class LocalBodyRepair:
         await self.throttle.pace((blob.parts[0] if blob.parts else blob).stored_bytes)
         if is_intact:
             return True
-        is_valid = bool(await self.run_in_thread(matches_record, copy, blob))
+        is_valid = bool(await self.run_in_thread(lambda: matches_record(copy, blob)))
         # Nothing would ever remove a body that was written after its purge or its move to a pack.
         if self._read_local_record(position) is None:
             return True

@@ -111,22 +111,26 @@ class PartialBase:
 
     def _find_chunk(self, key: bytes) -> int:
         """Return the number of the chunk to which a key belongs. The search always loads it."""
+        number = self._search_intact(key)
+        if number is None:
+            self._check_intact(0)
+            return 0
+        if key > self._last_keys[number]:
+            self._check_intact(number + 1)
+        return number
+
+    def _search_intact(self, key: bytes) -> int | None:
+        """Return the last intact chunk that begins at or before a key, if there is one."""
         while True:
             # Finding a damaged chunk replaces the list, and the search then starts again.
             numbers = self._numbers
             try:
                 position = bisect_right(numbers, key, key=self._load_chunk)
-                break
             except (DamagedBackupError, NotStoredError):
                 if numbers is self._numbers:
                     raise
-        if not position:
-            self._check_intact(0)
-            return 0
-        number = numbers[position - 1]
-        if key > self._last_keys[number]:
-            self._check_intact(number + 1)
-        return number
+            else:
+                return numbers[position - 1] if position else None
 
     def _check_intact(self, number: int) -> None:
         if number in self._damage:

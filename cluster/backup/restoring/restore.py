@@ -210,20 +210,24 @@ class AccountRestore:
         source = BackupSnapshotSource(snapshot, self.mailbox)
         live = await _find_account(client, name)
         policy = self._choose_policy(snapshot, name, live)
-        write = partial(write_account, self.target, source, policy=policy, start_state=start_state)
         if live is None:
             await check_not_alias(client, snapshot.account_id, name)
-        # A body that the backup has lost is needed only if the account lacks its message.
-        if self.dry_run or snapshot.shard.unreadable:
-            if live is None:
-                result = await preview_new_account(source, name, policy, with_subjects=True)
-            else:
-                result = await write(live, dry_run=True)
-            if not self.accept_partial:
-                _check_none_lost(result.damaged)
-        if not self.dry_run:
+        if self.dry_run:
+            result = await self._preview(source, name, live, policy, start_state)
+        else:
+            # A body that the backup has lost is needed only if the account lacks its message.
+            if snapshot.shard.unreadable:
+                await self._preview(source, name, live, policy, start_state)
             live, notes = await self._prepare_account(snapshot, name, live, policy)
-            result = await write(live, repair_bodies=True, on_progress=self.on_progress)
+            result = await write_account(
+                self.target,
+                source,
+                live,
+                policy,
+                start_state=start_state,
+                repair_bodies=True,
+                on_progress=self.on_progress,
+            )
             result.notes += notes
         if live is None:
             return result
@@ -234,6 +238,25 @@ class AccountRestore:
             result.notes += describe_exposure(live)
         if result.mailboxes or not policy.same_account:
             result.notes += await call_store(self.store, describe_omitted_rights, snapshot)
+        return result
+
+    async def _preview(
+        self,
+        source: BackupSnapshotSource,
+        name: str,
+        live: account_pb2.Account | None,
+        policy: CopyPolicy,
+        start_state: str,
+    ) -> AccountRestoreResult:
+        """Return what would change. Raises DamagedBackupError if that is less than required."""
+        if live is None:
+            result = await preview_new_account(source, name, policy, with_subjects=True)
+        else:
+            result = await write_account(
+                self.target, source, live, policy, start_state=start_state, dry_run=True
+            )
+        if not self.accept_partial:
+            _check_none_lost(result.damaged)
         return result
 
     def _choose_policy(

@@ -205,7 +205,7 @@ def test_a_restore_continues_through_a_clock_that_was_ahead(shard):
 
 async def test_a_sample_of_the_damage_sweep(tmp_path):
     """`make backup` runs all cases, also in a bucket."""
-    cases = [DamageCase("segment", "last", "remove"), DamageCase("bodies", "first", "corrupt")]
+    cases = [DamageCase("bodies", "first", "corrupt")]
     sweep = await run_sweep(tmp_path, partial(open_directory, tmp_path), cases)
     assert sweep.exact
     assert sweep.refused
