@@ -18,9 +18,6 @@ from mailraft.common.sizes import format_size
 from mailraft.node.common.interfaces import GroupId
 from mailraft.v1 import admin_pb2, cluster_pb2
 
-WAITING_FOR_SPACE = "waiting-for-space"
-NO_SPARE_SPACE = "no-spare-space"
-
 
 class SpaceAlarmCollector(Collector):
     """Exports the alarms of the disk budget. Only the active controller has an observation."""
@@ -35,12 +32,12 @@ class SpaceAlarmCollector(Collector):
         yield GaugeMetricFamily(
             "mailraft_shards_waiting_for_space",
             "Shards with a copy that waits for disk space. It is 0 except on the controller.",
-            value=shards.get(WAITING_FOR_SPACE, 0),
+            value=shards.get("waiting-for-space", 0),
         )
         yield GaugeMetricFamily(
             "mailraft_shards_without_spare_space",
             "Shards that the alarm no-spare-space names. It is 0 except on the controller.",
-            value=shards.get(NO_SPARE_SPACE, 0),
+            value=shards.get("no-spare-space", 0),
         )
 
 
@@ -48,7 +45,7 @@ def iter_space_alarms(observed: ClusterObservation) -> Iterator[admin_pb2.Alarm]
     """Yield the alarms of the disk budget."""
     if waiting := _describe_waiting_copies(observed):
         yield admin_pb2.Alarm(
-            id=WAITING_FOR_SPACE,
+            id="waiting-for-space",
             severity=admin_pb2.ALARM_SEVERITY_WARNING,
             message=f"copies of {len(waiting)} shards wait for disk space: {waiting[min(waiting)]}",
             shards=sorted(waiting),
@@ -59,7 +56,7 @@ def iter_space_alarms(observed: ClusterObservation) -> Iterator[admin_pb2.Alarm]
         names = " and ".join(map(observed.get_name, sorted(nodes)))
         size = format_size(sum(each.needed_bytes for each in shortages))
         yield admin_pb2.Alarm(
-            id=NO_SPARE_SPACE,
+            id="no-spare-space",
             severity=admin_pb2.ALARM_SEVERITY_WARNING,
             message=(
                 f"after a loss of {names}, {len(shortages)} replicas with {size} could not be "
