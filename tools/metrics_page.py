@@ -14,6 +14,7 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.node.admin.backup_status import BackupStatusCollector
 from mailraft.node.admin.cold_storage import ColdState, ColdStateCollector
 from mailraft.node.admin.collector import NodeCollector
+from mailraft.node.admin.voting import VotingMonitor
 from mailraft.node.common.metrics import NodeMetrics
 from mailraft.node.common.throttle import LoopLag
 from mailraft.node.engine.backend import DiskUsage
@@ -73,6 +74,7 @@ def build_registries() -> list[CollectorRegistry]:
         quarantine_reason="",
     )
     node.register(NodeCollector(runtime, SnapshotMetrics(), space, lag, scrub, repairs))
+    node.register(_build_voting_monitor())
     node.register(BackupStatusCollector(lambda: None))
     node.register(PageCache())
     node.register(QueryCache())
@@ -99,6 +101,15 @@ def list_series_names() -> set[str]:
     return {
         sample for registry in build_registries() for row in _rows(registry) for sample in row[0]
     }
+
+
+def _build_voting_monitor() -> VotingMonitor:
+    """Return the monitor of a node without peers, replicas or a disk."""
+    view: Any = SimpleNamespace(peers=list)
+    host = SimpleNamespace(idle_heartbeat_s=0.0, is_disk_hung=False, is_shutting_down=False)
+    runtime: Any = SimpleNamespace(host=host, replicas={}, current_flush_s=0.0)
+    disk: Any = SimpleNamespace(start_if_due=lambda: None, running_s=0.0, error="")
+    return VotingMonitor(view, runtime, disk)
 
 
 def list_rows(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:
