@@ -396,6 +396,9 @@ class LogArchiver:
         # A replica that lags behind the archive cannot show that the archive is current.
         if read.applied_index >= index:
             self._read_s[group] = read_s
+            # The stored time of an idle shard may be old enough for an alarm after a restart.
+            if group not in self._buffered:
+                self._archived_s[group] = read_s
             self._positions[group] = ArchivePosition(
                 index, read.time_ms, read.configuration_version
             )
