@@ -35,7 +35,7 @@ POLL_S = 0.2
 
 @dataclass(slots=True)
 class _Progress:
-    split_index: int
+    stage: tuple[int, int]  # The index of the split, and its phase.
     next_key: bytes = b""
     is_finished: bool = False
     # This holds the last key of each batch. Pruning has passed a batch once that row is gone.
@@ -83,8 +83,10 @@ class PruningPrefetcher:
             view = self._store.view(replica.group)
             record = ownership.read_split(view)
             progress = self._progress.get(replica.group)
-            if progress is None or progress.split_index != record.split_index:
-                progress = self._progress[replica.group] = _Progress(record.split_index)
+            # Each phase starts again, because compaction replaces the tables while a parent waits.
+            stage = (record.split_index, record.phase)
+            if progress is None or progress.stage != stage:
+                progress = self._progress[replica.group] = _Progress(stage)
             while progress.batch_ends and view.get(progress.batch_ends[0]) is None:
                 progress.batch_ends.popleft()
             if progress.is_finished or len(progress.batch_ends) >= BATCHES_AHEAD:
