@@ -124,7 +124,7 @@ async def test_lost_bodies_are_repaired_in_place(site):
 async def test_a_resumed_restore_returns_no_revoked_password(
     site, monkeypatch, is_revoked, is_disabled
 ):
-    """The restore resumes after a delivery, even if the account has no room for the marker."""
+    """The restore resumes after a delivery, even if the account has all 64 attributes."""
     client = site.client
     attributes = {f"key{number}": "value" for number in range(limits.ATTRIBUTES_MAX)}
     await client.create_account("bob", attributes=attributes)
