@@ -9,12 +9,20 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from mailraft.internal.v1 import cold_pb2, command_pb2, meta_pb2, raft_pb2, record_pb2
+from mailraft.internal.v1 import (
+    clock_pb2,
+    cold_pb2,
+    command_pb2,
+    erasure_pb2,
+    meta_pb2,
+    raft_pb2,
+    record_pb2,
+)
 
 GOLDEN_DIRECTORY = Path(__file__).parents[1] / "golden"
 # Every message in these files is stored on disk.
-_STORED = (record_pb2, command_pb2, meta_pb2, cold_pb2)
-_ALSO_STORED = (raft_pb2.Configuration,)  # stored in a GroupRecord and as a log entry
+_STORED = (record_pb2, command_pb2, meta_pb2, cold_pb2, erasure_pb2)
+_ALSO_STORED = (raft_pb2.Configuration, clock_pb2.ClockHistoryRecord)
 _DEPTH_MAX = 4
 
 
