@@ -109,7 +109,7 @@ def _list_authors(first_chunk: bytes) -> set[str]:
         raise PermanentError(f"{_REFUSAL} its header has no end")
     # The relay may take a bare CR or LF for the end of a line.
     header = b"\r\n".join(header.splitlines())
-    authors = set()
+    authors: set[str] = set()
     for name, start, end in locate_fields(header):
         if name not in _AUTHOR_FIELDS:
             continue

@@ -88,7 +88,7 @@ class StoreEraser:
         count = self._backend.read_layout(keys.BODY).count_through_garbage(last_number)
         if count and not self._backend.rewrite_blob_files(count):
             raise NoSpaceError(
-                "deleted mail cannot be erased, because the disk has no room for a new blob file"
+                "deleted mail cannot be erased, because the disk has no space for a new blob file"
             )
         return not count
 

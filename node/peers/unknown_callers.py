@@ -64,7 +64,7 @@ async def listen_for_callers(
         await server.stop(0.1)
 
 
-class _RefusingHandler(grpc.GenericRpcHandler):
+class _RefusingHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]
     """Responds with UNAVAILABLE, because a client would not retry after UNIMPLEMENTED."""
 
     def __init__(self, callers: UnknownCallers) -> None:

@@ -7,12 +7,15 @@ from typing import Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, report_errors
+from mailraft.cluster.cli.output import Output, OutputOption, print_result, report_errors
+from mailraft.cluster.cli.session import DryRunOption
 from mailraft.cluster.errors import FileError
 
 
 def rejoin(
     directory: Annotated[Path, typer.Argument(help="The node's data directory.")],
+    dry_run: DryRunOption = False,
+    output: OutputOption = Output.TABLE,
 ) -> None:
     """Prepare a node to start from an old copy of its disk.
 
@@ -23,10 +26,11 @@ def rejoin(
     """
     from mailraft.cluster.control import rejoin_signal
 
-    with report_errors(Output.TABLE):
+    with report_errors(output):
         try:
             (directory / "db" / "CURRENT").stat()
-            rejoin_signal.create(directory)
+            if not dry_run:
+                rejoin_signal.create(directory)
         except (FileNotFoundError, NotADirectoryError):
             raise FileError(
                 f"{directory} does not contain the store of a node",
@@ -34,4 +38,5 @@ def rejoin(
             ) from None
         except OSError as error:
             raise FileError(f"cannot mark {directory}: {error.strerror}") from None
-    typer.echo(f"{directory} is marked as an old copy: the node rejoins when it starts next")
+    line = f"{directory} is marked as an old copy: the node rejoins when it starts next"
+    print_result(output, line, {"directory": str(directory), "dry_run": dry_run}, dry=dry_run)

@@ -70,6 +70,7 @@ ARGUMENTS = {
     "node add": "n4 127.0.0.1:1 --write-config n4",
     "node drain": "n3",
     "node set-weight": "n3 2",
+    "node rejoin": "old-copy",
     "node undrain": "n3",
     "node decommission": "n3",
     "node remove": "n3 --force",
@@ -131,6 +132,8 @@ def _populate() -> None:
     Path("message.eml").write_text("Subject: one\n\nText\n")
     Path("filters.sieve").write_text("keep;\n")
     Path("move.sieve").write_text('require "fileinto"; fileinto "Work";\n')
+    Path("old-copy/db").mkdir(parents=True)
+    Path("old-copy/db/CURRENT").touch()
     Path("passwd").write_text("erin:{PLAIN}secret\n")
     Path("virtual").write_text("sales@old.test bob@old.test\n")
     for line in (

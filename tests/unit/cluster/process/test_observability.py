@@ -36,6 +36,7 @@ LABELS = {"door", "command", "method", "item", "level", "code", "reason"} | {
     "family",
     "action",
     "kind",
+    "task",
     "verdict",
     "file",
     "backend",

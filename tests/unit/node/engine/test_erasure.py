@@ -172,7 +172,7 @@ async def test_a_pass_reports_why_it_waits(disk, monkeypatch):
         await disk.erase()
     shutil.rmtree(disk.path / "db-copy")
     disk.store.flush_memtables()
-    for free_bytes, problem in ((1_000, "MiB of free"), (250_000, "no room for a new blob file")):
+    for free_bytes, problem in ((1_000, "MiB of free"), (250_000, "no space for a new blob file")):
         with monkeypatch.context() as patch:
             usage = DiskUsage(GIB, free_bytes)
             patch.setattr(disk.store._backend, "usage", lambda usage=usage: usage)
@@ -184,7 +184,7 @@ async def test_a_pass_reports_why_it_waits(disk, monkeypatch):
 
 @pytest.mark.parametrize(("free_mib", "is_flushed"), [(100, False), (10, True), (2, False)])
 def test_the_write_ahead_log_is_trimmed_while_that_fits(disk, monkeypatch, free_mib, is_flushed):
-    """The memtables are flushed when space gets scarce, but never onto a disk without room."""
+    """The memtables are flushed when space gets scarce, but never onto a disk without space."""
     disk.add(1, 1024 * 1024)
     monkeypatch.setattr(disk.store._backend, "usage", lambda: DiskUsage(GIB, free_mib << 20))
     disk.store.eraser.trim_wal()
