@@ -209,14 +209,31 @@ class BackupNodeClient:
         call = self._get_stub(node).ReadShard(request, timeout=READ_SHARD_S_MAX)
         return ShardRead(call, f"shard {request.group} from node {node}")
 
-    async def read_log(self, group: int, after_index: int, bytes_per_s: int) -> LogRead:
+    async def read_log(
+        self,
+        group: int,
+        after_index: int,
+        bytes_per_s: int,
+        *,
+        bytes_max: int = 0,
+        archived_index: int | None = None,
+    ) -> LogRead:
         """Read a shard's log after an index from the first replica that still has those entries.
+
+        With `bytes_max`, the entries may end before the applied index. Only the archiver passes
+        `archived_index`, which allows the nodes to compact their logs through that index.
 
         The result is a gap if no replica that responds has them. Waiting for a node that is down
         would leave all later mail unprotected. Raises MailraftError if no replica responds.
         """
         request = pb.ReadLogRequest(
-            group=group, after_index=after_index, bytes_per_s=bytes_per_s, follows_splits=True
+            group=group,
+            after_index=after_index,
+            bytes_per_s=bytes_per_s,
+            follows_splits=True,
+            bytes_max=bytes_max,
+            archived_index=archived_index,
+            keep_position=archived_index is None,
         )
         failure: errors.MailraftError | None = None
         gap: LogRead | None = None

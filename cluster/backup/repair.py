@@ -218,7 +218,9 @@ class StoreRepair:
                 return None
             shard.time_ms = start.time_ms
             if count := end.index - start.index:
-                read = await self._nodes.read_log(shard.group, start.index, self._node_bytes_per_s)
+                read = await self._nodes.read_log(
+                    shard.group, start.index, self._node_bytes_per_s, bytes_max=REFILL_BYTES_MAX
+                )
                 history = compute_history(read.applied_index, read.configuration_version)
                 if read.gap or history != end.history or len(read.entries) < count:
                     return None

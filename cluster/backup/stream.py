@@ -102,6 +102,7 @@ class LogArchiver:
     _positions: dict[int, ArchivePosition] = field(default_factory=dict)
     _failed: dict[int, str] = field(default_factory=dict)
     _buffered_bytes: int = 0
+    _has_backlog: bool = False  # The last poll has not reached the end of some log.
     _last_write_s: float = 0.0
     _next_attempt_s: float = 0.0  # No scheduled backup begins before this time.
     _backup_problem: str = ""
@@ -226,7 +227,8 @@ class LogArchiver:
         while True:
             start_s = time.monotonic()
             await self._archive_once()
-            await asyncio.sleep(max(0.0, start_s + self.poll_s - time.monotonic()))
+            interval_s = 0.0 if self._has_backlog else self.poll_s
+            await asyncio.sleep(max(0.0, start_s + interval_s - time.monotonic()))
 
     async def _maintain_forever(self) -> None:
         backoff_s = 0.0
@@ -255,6 +257,7 @@ class LogArchiver:
                 if _get_read_history(read) > self._get_archived_history(group)
             }
             gaps = {group for group, read in reads.items() if read.gap} - self._forced
+            self._has_backlog = False
             for group in reads.keys() - self._forced - gaps:
                 self._buffer(group, reads[group], start_s)
             # Nodes before release 0.7.0 do not say where their log ends.
@@ -317,10 +320,19 @@ class LogArchiver:
         await call_store(self.store, partial(self.flush, force_head=force_head))
 
     async def _poll(self) -> dict[int, LogRead]:
-        """Read the new entries of all shards, including the children that they reveal."""
+        """Read the new entries of all shards, including the children that they reveal.
+
+        Once a segment's worth has arrived, each further shard sends only one response. This bounds
+        the memory for a backlog, while every shard still makes progress.
+        """
+        remaining_bytes = SEGMENT_BYTES
 
         async def poll(group: int) -> tuple[int, LogRead | None]:
-            return group, await self._read(group)
+            nonlocal remaining_bytes
+            read = await self._read(group, max(1, remaining_bytes))
+            if read is not None:
+                remaining_bytes -= sum(each.ByteSize() for each in read.entries)
+            return group, read
 
         if self._failed:
             await self.nodes.refresh_map()
@@ -363,9 +375,14 @@ class LogArchiver:
                 position = ArchivePosition(origin.split_index + 1, parent.time_ms, version)
                 self._positions[shard.id] = position
 
-    async def _read(self, group: int) -> LogRead | None:
+    async def _read(self, group: int, bytes_max: int) -> LogRead | None:
+        index = self._positions[group].index
+        # The next run needs the buffered entries again if this one cannot store them.
+        archived_index = index - len(self._buffered.get(group, ()))
         try:
-            read = await self.nodes.read_log(group, self._positions[group].index, self.bytes_per_s)
+            read = await self.nodes.read_log(
+                group, index, self.bytes_per_s, bytes_max=bytes_max, archived_index=archived_index
+            )
         except errors.MailraftError as error:
             self._failed[group] = str(error)
             return None
@@ -393,8 +410,13 @@ class LogArchiver:
             self._buffered.setdefault(group, []).extend(read.entries)
             self._buffered_bytes += sum(each.ByteSize() for each in read.entries)
             index = read.entries[-1].index
+        if read.applied_index > index:
+            self._has_backlog = True
+            # The time of the read would claim the entries that have yet to be read.
+            time_ms = self._positions[group].time_ms
+            self._positions[group] = ArchivePosition(index, time_ms, read.configuration_version)
         # A replica that lags behind the archive cannot show that the archive is current.
-        if read.applied_index >= index:
+        elif read.applied_index == index:
             self._read_s[group] = read_s
             # The stored time of an idle shard may be old enough for an alarm after a restart.
             if group not in self._buffered:

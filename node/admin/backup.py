@@ -8,6 +8,7 @@ entry that is sent is committed. See docs/design/recovery.md.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import chain, islice
@@ -79,8 +80,8 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
     ) -> None:
         """Create the service.
 
-        `hold_log` receives the index after which a backup stream reads the log. `on_log_read` is
-        called when such a read has reached the end of the log.
+        `hold_log` receives the index through which the backup service has archived a log.
+        `on_log_read` is called when that service has read to the end of the log.
         """
         self._node, self._budget, self._hold_log = node, budget, hold_log
         self._cold, self._run_in_thread = cold or ColdAccess(ColdOptions()), run_in_thread
@@ -266,10 +267,13 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
         group, index = request.group, request.after_index
         time_ms = await self._catch_up(group)
         last_slot = self._read_last_slot(request)
-        self._hold_log(group, index)
+        if not request.keep_position:
+            archived = request.archived_index if request.HasField("archived_index") else index
+            self._hold_log(group, archived)
         last, version = self._store.applied(group)[0], self._version(group)
         throttle = Throttle(self._budget, request.bytes_per_s)
-        while index < last:
+        remaining_bytes = request.bytes_max or math.inf
+        while index < last and remaining_bytes > 0:
             entries = await disk_reads.read_entries(self._store, group, index + 1, last, STEP_BYTES)
             # The entries were compacted, possibly during this call.
             if not entries or entries[0].index != index + 1:
@@ -284,8 +288,11 @@ class BackupService(backup_service_pb2_grpc.BackupServiceServicer):
                 return
             index = entries[-1].index
             yield pb.ReadLogResponse(entries=map(entry_to_wire, entries))
-            await throttle.pace(sum(entry.size_bytes for entry in entries))
-        self._on_log_read()
+            size_bytes = sum(entry.size_bytes for entry in entries)
+            remaining_bytes -= size_bytes
+            await throttle.pace(size_bytes)
+        if index >= last and not request.keep_position:
+            self._on_log_read()
         yield pb.ReadLogResponse(
             complete=True,
             time_ms=time_ms,

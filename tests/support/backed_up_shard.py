@@ -190,7 +190,7 @@ class ShardNodes:
         self.status = status
         return {1}
 
-    async def read_log(self, group: int, after_index: int, _bytes_per_s: int) -> LogRead:
+    async def read_log(self, group: int, after_index: int, _bytes_per_s: int, **_: int) -> LogRead:
         engine, version = self.shard.engine, self.shard.configuration_version
         last, at = engine.applied(group)[0], after_index
         log_read = LogRead(last, START_MS + self.now_ms, configuration_version=version)

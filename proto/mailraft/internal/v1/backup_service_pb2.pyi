@@ -144,12 +144,25 @@ class ReadLogRequest(_message.Message):
     AFTER_INDEX_FIELD_NUMBER: _builtins.int
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     FOLLOWS_SPLITS_FIELD_NUMBER: _builtins.int
+    BYTES_MAX_FIELD_NUMBER: _builtins.int
+    ARCHIVED_INDEX_FIELD_NUMBER: _builtins.int
+    KEEP_POSITION_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     after_index: _builtins.int
     """Only entries after this index are sent."""
     bytes_per_s: _builtins.int
     follows_splits: _builtins.bool
     """See ReadShardRequest."""
+    bytes_max: _builtins.int
+    """If nonzero, the stream ends after the response with which its entries reach this size. Nodes
+    before release 0.7.0 ignore this field and the following ones.
+    """
+    archived_index: _builtins.int
+    """The backup service has stored the log through this index, so the node keeps the later entries
+    for it. The default is `after_index`.
+    """
+    keep_position: _builtins.bool
+    """The caller is not archiving the log, so the position of the backup service stays unchanged."""
     def __init__(
         self,
         *,
@@ -157,12 +170,17 @@ class ReadLogRequest(_message.Message):
         after_index: _builtins.int = ...,
         bytes_per_s: _builtins.int = ...,
         follows_splits: _builtins.bool = ...,
+        bytes_max: _builtins.int = ...,
+        archived_index: _builtins.int | None = ...,
+        keep_position: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_archived_index", b"_archived_index", "archived_index", b"archived_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "bytes_per_s", b"bytes_per_s", "follows_splits", b"follows_splits", "group", b"group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archived_index", b"_archived_index", "after_index", b"after_index", "archived_index", b"archived_index", "bytes_max", b"bytes_max", "bytes_per_s", b"bytes_per_s", "follows_splits", b"follows_splits", "group", b"group", "keep_position", b"keep_position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__archived_index: _TypeAlias = _typing.Literal["archived_index"]  # noqa: Y015
+    _WhichOneofArgType__archived_index: _TypeAlias = _typing.Literal["_archived_index", b"_archived_index"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__archived_index) -> _WhichOneofReturnType__archived_index | None: ...
 
 Global___ReadLogRequest: _TypeAlias = ReadLogRequest  # noqa: Y015
 
@@ -185,7 +203,7 @@ class ReadLogResponse(_message.Message):
     time_ms: _builtins.int
     """Set with `complete`: the node's wall-clock time before it read the log. Every write that was
     acknowledged before that time is in an entry up to `applied_index`. Each of those entries was
-    either sent or is at or below `after_index`.
+    either sent or is at or below `after_index`, unless `bytes_max` has ended the stream.
     """
     applied_index: _builtins.int
     gap: _builtins.bool

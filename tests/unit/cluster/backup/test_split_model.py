@@ -23,6 +23,7 @@ from mailraft.cluster.backup.restoring.replay import reconstruct_shard
 from mailraft.cluster.backup.stream import BEGIN, FORCED, LogArchiver
 from mailraft.cluster.backup.verify import verify
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.admin import backup as backup_service
 from mailraft.node.engine import keys
 from mailraft.wire import errors
 from mailraft.wire.slots import SLOTS, compute_slot
@@ -274,3 +275,25 @@ async def test_earlier_releases_reject_only_the_files_that_follow_a_split(site, 
     monkeypatch.setattr(envelope, "SPLIT_FORMAT", envelope.FORMAT)
     with pytest.raises(envelope.NewerBackupError):
         prune(site.store, CLUSTER, 1)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_child_is_archived_before_the_backlog_of_its_parent(
+    site, monkeypatch, is_restarted
+):
+    """The child's entries are in earlier segments than the split, and are still replayed."""
+    monkeypatch.setattr(backup_service, "STEP_BYTES", 1)
+    monkeypatch.setattr("mailraft.cluster.backup.stream.SEGMENT_BYTES", 1)
+    stream = await site.start_stream()
+    for name in NAMES:
+        site.write(name)
+    list(site.split(MIDDLE))
+    site.write(HIGH)
+    while site.read_archived_ms() < site.now_ms:
+        if is_restarted:
+            stream = await site.start_stream()
+        await stream.step()
+        await stream.verify_step()
+    assert site.restore() == site.model
+    assert site.reasons == [BEGIN]
+    assert verify(site.store, CLUSTER).problems == []
