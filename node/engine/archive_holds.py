@@ -57,6 +57,12 @@ class ArchiveHolds:
         if hold is None or hold.renewed_s < renewed_s:
             self._holds[position.group] = _Hold(position.index, renewed_s, is_from_peer=True)
 
+    def extend_to_child(self, parent: GroupId, child: GroupId, split_index: int) -> None:
+        """Keep the whole log of a child if the service has yet to reach its split."""
+        hold = self._holds.get(parent)
+        if hold is not None and hold.index < split_index and child not in self._holds:
+            self._holds[child] = hold
+
     def build_report(self, group: GroupId) -> ArchivePosition | None:
         """Return the position for the peers, unless they would only renew each other's report."""
         hold = self._holds.get(group)

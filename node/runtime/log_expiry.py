@@ -18,6 +18,7 @@ from mailraft.node.consensus.compaction import COMPACTED_ENTRIES_MAX
 from mailraft.node.consensus.messages import ReleaseLog
 from mailraft.node.engine import archive_holds, keys
 from mailraft.node.engine.archive_holds import ArchiveHolds
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.node.runtime.loop import Runtime
 
@@ -57,6 +58,10 @@ class LogExpiry:
         )
 
     async def run_round(self) -> None:
+        for replica in self._replicas():
+            if not replica.stopped:
+                split = ownership.read_split(replica.view)
+                self._holds.extend_to_child(replica.group, split.child, split.split_index)
         self._holds.save_if_due()
         for replica in self._replicas():
             if replica.stopped:

@@ -19,6 +19,8 @@ from mailraft.node.runtime import erasure_schedule
 from mailraft.node.server import NodeServer
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import feature_levels
+from mailraft.wire.slots import SLOTS
+from splitting import MIDDLE, ManualSplit, choose_names
 from three_nodes import wait_until
 
 HOUR_MS = 60 * MINUTE_MS
@@ -271,3 +273,39 @@ async def test_expiry_and_cold_storage_work_on_a_full_disk(cluster):
     await run_tasks(cluster)
     assert not cluster.list_local_bodies()
     assert len(await cluster.list_mail()) == 1
+
+
+async def test_an_early_purge_respects_the_windows_of_all_mailboxes(cluster):
+    """A message that was in two mailboxes is kept for the longer of their windows."""
+    ids = await cluster.add_mail(2)
+    legal = await cluster.mail.create_mailbox("alice", "Legal")
+    retention = mailbox_pb2.Retention(undelete_window_ms=HOUR_MS)
+    await cluster.mail.update_mailbox("alice", legal.id, retention=retention)
+    await cluster.mail.copy_messages("alice", ids[:1], legal.id)
+    await cluster.mail.expunge_messages("alice", ids)
+    fill_disk(cluster)
+    cluster.policy.undelete_window_ms = MINUTE_MS
+    cluster.policy.purge_when_full = True
+    cluster.advance_clock(2 * MINUTE_MS)
+    await run_tasks(cluster)
+    assert count_recoverable(cluster) == 1
+
+
+async def test_a_child_keeps_its_log_for_a_stopped_backup_service(cluster):
+    """The service has never read the child, but will need its log from the first entry."""
+    await cluster.add_mail(1)
+    cluster.node.archive_holds.record_read(SHARD, cluster.replica.applied_index)
+    split = ManualSplit(cluster, slot=MIDDLE)
+    await split.begin()
+    await split.commit()
+    split.publish()
+    await split.find_leader(split.child)
+    [account] = choose_names(1, range(MIDDLE, SLOTS))
+    await cluster.add_mail(1, account=account)
+    base, last = cluster.store().log_range(split.child)
+    cluster.advance_clock(25 * HOUR_MS)
+    await run_tasks(cluster)
+    assert cluster.store().log_range(split.child)[0] == base
+    cluster.node.archive_holds.record_read(split.child, last)
+    await run_tasks(cluster)
+    assert cluster.store().log_range(split.child)[0] == last
