@@ -19,6 +19,7 @@ from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import format_head_name
 from mailraft.cluster.backup.format.store import DirectoryStore, NotStoredError
 from mailraft.cluster.backup.inventory import StoreInventory
+from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.account import read_account
 from mailraft.cluster.backup.restoring.replay import load_shard, reconstruct_shard
 from mailraft.cluster.backup.verify import verify
@@ -209,3 +210,15 @@ async def test_a_sample_of_the_damage_sweep(tmp_path):
     sweep = await run_sweep(tmp_path, partial(open_directory, tmp_path), cases)
     assert sweep.exact
     assert sweep.refused
+
+
+def test_a_prune_keeps_a_damaged_segment_that_follows_the_oldest_backup(shard):
+    """The damage is still reported, instead of passing for a part of the log that was pruned."""
+    shard.add_segments(10)
+    shard.back_up(18)
+    _, damaged, last = shard.add_segments(20, 30)
+    shard.store.put(damaged, b"damaged")
+    prune(shard.store, CLUSTER, 1)
+    assert list_segment_names(shard.store, CLUSTER) == [damaged, last]
+    with pytest.raises(DamagedBackupError, match=damaged):
+        shard.count_restored()

@@ -17,6 +17,7 @@ from mailraft.cluster.backup.format.archive import read_head
 from mailraft.cluster.backup.format.manifest import SlotOwner, list_backups
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.prune import prune
+from mailraft.cluster.backup.restoring import replay
 from mailraft.cluster.backup.restoring.account import iter_account_ids, read_account
 from mailraft.cluster.backup.restoring.base_backups import NotArchivedError
 from mailraft.cluster.backup.restoring.replay import reconstruct_shard
@@ -268,6 +269,8 @@ async def test_earlier_releases_reject_only_the_files_that_follow_a_split(site, 
     await stream.step()
     with monkeypatch.context() as patches:
         patches.setattr(envelope, "SPLIT_FORMAT", envelope.FORMAT)
+        # Those releases do not search the later segments for a rewind of the clock.
+        patches.setattr(replay, "find_last_rewind", lambda *_: 0)
         assert site.restore(before_ms) == site.history[before_ms]
         with pytest.raises(envelope.NewerBackupError):
             site.restore()

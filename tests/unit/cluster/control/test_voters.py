@@ -218,3 +218,16 @@ def test_a_first_installation_can_be_repeated() -> None:
     for each in (*observed.reports[1].replicas, *observed.reports[2].replicas):
         each.amnesic = True
     assert not judge_restart(observed).obstacle
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_voter_is_needed_until_its_removal_is_committed(is_committed: bool) -> None:
+    """An election can bring back the earlier configuration, in which n3 is the second voter."""
+    observed = make_cluster()
+    observed.reports[2].replicas[1].amnesic = True
+    leader = observed.reports[1].replicas[1]
+    remaining = [each for each in leader.configuration.voters if get_node_number(each) != 3]
+    leader.configuration.voters[:] = remaining
+    leader.configuration_committed = is_committed
+    blocked = [each.shard for each in find_obstacles(3, observed, observed)]
+    assert blocked == ([] if is_committed else [1])
