@@ -15,6 +15,7 @@ GROUP_ACCOUNT_PREFIX: Final = "$group:"
 WEB_ACCOUNT: Final = "$web"  # This account holds the tokens and links of the web process.
 TEAM_ATTRIBUTE: Final = "mailraft.team"
 FORWARD_ATTRIBUTE: Final = "mailraft.forward"
+FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 # The targets of the alias with this local part are `@old` and `@new`, in this order.
 DOMAIN_INTENT_USER: Final = "mailraft.rename"
 DOMAINS_MAX: Final = 1_000

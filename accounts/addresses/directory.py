@@ -30,7 +30,7 @@ from mailraft.wire.name_search import is_internal_account
 # lists the forwarding addresses in this attribute, one per line.
 FORWARD_ATTRIBUTE: Final = name_search.FORWARD_ATTRIBUTE
 # This attribute holds the time at which the forwarding addresses were set, in milliseconds.
-FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
+FORWARD_TIME_ATTRIBUTE: Final = name_search.FORWARD_TIME_ATTRIBUTE
 # An account with this attribute does not store the mail that it forwards.
 FORWARD_ONLY_ATTRIBUTE: Final = "mailraft.forward.only"
 # The forwarding addresses of an account with this attribute may not send in its name.

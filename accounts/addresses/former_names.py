@@ -50,20 +50,36 @@ def _matches(document: document_pb2.Document, deleted_ms: int) -> bool:
 
 
 async def remove_outdated(
-    client: AsyncClient, account_ids: Iterable[str], deleted_ms: Mapping[str, int]
+    client: AsyncClient,
+    account_ids: Iterable[str],
+    deleted_ms: Mapping[str, int],
+    modified_ms: Mapping[tuple[str, str], int] | None = None,
 ) -> None:
     """Remove from restored accounts the former names that another account has had since.
 
     `deleted_ms` has the time at which each name was last deleted in the cluster that was backed up.
+    `modified_ms` has the times of the documents in that cluster, by account and document name.
     """
+    modified_ms = modified_ms or {}
     latest_ms = {_locate(name): time_ms for name, time_ms in deleted_ms.items()}
     for account_id in account_ids:
         with suppress(errors.AccountNotFoundError):
             async for each in client.list_documents(
                 account_id, PREFIX, with_content=True, consistency=Consistency.LINEARIZABLE
             ):
-                if not each.content.isdigit() or int(each.content) < latest_ms.get(each.name, 0):
+                written_ms = modified_ms.get((account_id, each.name), each.modified_time_ms)
+                if _is_outdated(each.content, written_ms, latest_ms.get(each.name, 0)):
                     await client.write_documents(account_id, [DeleteDocument(each.name)])
+
+
+def _is_outdated(content: bytes, modified_ms: int, deleted_ms: int) -> bool:
+    """Return whether a document is invalid, or records a deletion before `deleted_ms`."""
+    if not content.isdigit():
+        return True
+    recorded_ms = int(content)
+    # A deletion that seems to follow its own record was dated by a clock that was ahead.
+    latest_ms = min(recorded_ms, modified_ms + limits.REQUEST_ID_FUTURE_MS)
+    return deleted_ms != recorded_ms and deleted_ms > latest_ms
 
 
 def _locate(name: str) -> str:

@@ -22,6 +22,7 @@ from mailraft.node.mailstore.documents import rows as document_rows
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import expunge
 from mailraft.node.mailstore.transaction import Transaction
+from mailraft.wire.name_search import FORWARD_TIME_ATTRIBUTE
 
 ROWS_PER_STEP = 256  # Like the values in rules.py, this is part of the meaning of a log entry.
 _FREEZE_MAX_MS = 60_000
@@ -104,6 +105,17 @@ def _repair_account(row: _Row, account: record_pb2.AccountRecord) -> None:
     row.redate(account, "frozen_until_ms", _FREEZE_MAX_MS)
     if row.redate(account, "trim_due_ms", rules.CHANGES_KEPT_MS + rules.TRIM_INTERVAL_MS):
         task_queue.enqueue(row.txn, account.trim_due_ms, task_queue.TRIM_CHANGES, row.prefix)
+    for attribute in account.attributes:
+        if attribute.key == FORWARD_TIME_ATTRIBUTE:
+            _repair_forward_time(row, attribute)
+
+
+def _repair_forward_time(row: _Row, attribute: record_pb2.Attribute) -> None:
+    """Redate the forwarding addresses of an account in the same way as an alias."""
+    text = attribute.value
+    # This time comes from a client, whose clock may be slightly ahead.
+    if text.isascii() and text.isdecimal() and int(text) > row.now_ms + rules.CLOCK_SKEW_MS:
+        attribute.value = str(max(1, row.rewound_to_ms - rules.CLOCK_SKEW_MS))
 
 
 def _repair_mailbox(row: _Row, mailbox: record_pb2.MailboxRecord) -> None:

@@ -10,14 +10,22 @@ import pytest
 from prometheus_client import CollectorRegistry
 from tests.unit.gateway.test_lmtp_delivery import DELIVERED, send
 
+from damage_sweep import run_target
 from document_audit import audit_documents
 from mailraft.accounts.addresses import former_names
+from mailraft.accounts.addresses.directory import DirectoryEntry, with_forwarding
 from mailraft.client import Ack, AsyncClient, MailboxRole, PutDocument, errors
 from mailraft.client.ids import request_ids
+from mailraft.cluster.backup.create import create
+from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.restoring.restore import restore_cluster
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.internal.v1 import clock_pb2
 from mailraft.node.engine import keys
+from mailraft.node.mailstore import rules
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.clock import repair
 from mailraft.node.runtime.housekeeper import Housekeeper
 from mailraft.node.server import NodeOptions, NodeServer
@@ -264,3 +272,60 @@ async def test_a_cursor_from_a_wrong_date_misses_no_change(host):
             if response.cursor != cursor:
                 break
     assert changed >= set(await host.list_ids())
+
+
+async def test_a_restore_drops_a_reused_former_name_from_a_wrong_date(host, tmp_path):
+    """The second owner of a name cannot open the account that the first one was renamed to."""
+    client = host.client
+    await host.jump(YEAR_MS)
+    for name in ("kept", "reused"):
+        await client.create_account(name)
+        await client.delete_account(name)
+        await former_names.record_former_name(client, "ann", name)
+    await host.jump(-YEAR_MS)
+    await host.wait(HOUR_MS)
+    await client.create_account("reused")
+    await client.delete_account("reused")
+    store = DirectoryStore(tmp_path / "backups", create=True)
+    async with BackupNodeClient(await client.cluster_map(), Insecure()) as nodes:
+        manifest = await create(nodes, store)
+    async with run_target(tmp_path / "new") as (target, _):
+        await restore_cluster(store, manifest.cluster_id, target)
+        assert await former_names.is_former_name(target.client, "ann", "kept", 0)
+        assert not await former_names.is_former_name(target.client, "ann", "reused", 0)
+
+
+async def test_forwarding_from_a_wrong_date_stays_older_than_a_later_deletion(host, monkeypatch):
+    """The next owner of a target's name gets no mail, even when the wrong date has come."""
+    monkeypatch.setattr(time, "time", lambda: host.now_ms / 1000)
+    client = host.client
+    await client.create_account("bob")
+    await host.jump(2 * HOUR_MS)
+    attributes = with_forwarding(await client.get_account("ann"), ["bob"])
+    await client.update_account("ann", attributes=attributes)
+    await host.jump(-2 * HOUR_MS)
+    await client.delete_account("bob")
+    await client.create_account("bob")
+    await host.wait(2 * HOUR_MS)
+    holder = DirectoryEntry.from_account(await client.get_account("ann"))
+    successor = await client.get_account("bob")
+    assert 0 < holder.targets_set_ms <= successor.predecessor_deleted_time_ms
+
+
+async def test_an_upload_from_a_wrong_date_lasts_for_its_window(host):
+    """Its record and its body are neither removed early nor kept until the wrong date."""
+    prefix = keys.upload(account_key_prefix("ann"))
+
+    def count_rows():
+        uploads = list(host.view.scan(prefix, keys.prefix_end(prefix)))
+        blobs = list(host.view.scan(keys.blob(0, 0), keys.request_bucket(0)))
+        return len(uploads), len(blobs)
+
+    await host.jump(YEAR_MS)
+    await host.client.upload("ann", MAIL)
+    await host.jump(-YEAR_MS)
+    await host.wait(rules.UPLOAD_WINDOW_MS - HOUR_MS)
+    await host.jump(HOUR_MS - 1)
+    assert count_rows() == (1, 1)
+    await host.wait(HOUR_MS)
+    assert count_rows() == (0, 0)
