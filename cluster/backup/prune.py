@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 
 from mailraft.cluster.backup.concurrency import read_ahead
@@ -114,11 +116,14 @@ def prune(
             # stays valid, however late the deletions take effect.
             store.confirm_lock()
             remaining = [each for each in own if each not in removed]
-            record_prune(store, cluster_id, remaining, [*segments, *lost])
+            record = partial(record_prune, store, cluster_id, remaining, [*segments, *lost])
+            is_recorded = _write_unless_full(record)
             # Delete manifests first. If the prune is interrupted, the next one removes the orphaned
             # files.
             store.delete(*manifests)
             store.delete(*segments, *chunks)
+            if not is_recorded:
+                record()
     return PruneResult(
         tuple(name.rpartition("/")[2] for name in manifests),
         len(chunks),
@@ -126,6 +131,17 @@ def prune(
         freed,
         len(own) - len(removed),
     )
+
+
+def _write_unless_full(write: Callable[[], None]) -> bool:
+    """Return False if a write lacks space, because a prune is the remedy for a full store."""
+    try:
+        write()
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        return False
+    return True
 
 
 class _BackupChecker:

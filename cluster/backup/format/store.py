@@ -105,6 +105,18 @@ class BackupStore(Protocol):
         """Return the unfinished backups that may still complete, and cancel the abandoned ones."""
 
 
+def _walk(start: Path) -> Iterator[Path]:
+    """Yield the files below a directory. Unlike rglob, this never skips what it cannot read."""
+
+    def fail_unless_absent(error: OSError) -> None:
+        if not isinstance(error, FileNotFoundError):
+            raise error
+
+    for directory, _, names in os.walk(start, onerror=fail_unless_absent):
+        for name in names:
+            yield Path(directory, name)
+
+
 class DirectoryStore:
     """A BackupStore in a directory of the file system.
 
@@ -130,7 +142,10 @@ class DirectoryStore:
     def put(self, name: str, data: bytes) -> None:
         path = self._root / name
         private_files.make_directory(path.parent)
-        private_files.replace(path, data)
+        try:
+            private_files.replace(path, data)
+        except OSError as error:  # The error of a write, such as a full disk, names no file.
+            raise OSError(error.errno, error.strerror, str(path)) from error
 
     def get(self, name: str, size_bytes: int | None = None) -> bytes:
         try:
@@ -151,7 +166,7 @@ class DirectoryStore:
 
     def list(self, prefix: str) -> Iterator[tuple[str, int]]:
         start = self._root / prefix.rpartition("/")[0]
-        for path in sorted(start.rglob("*")):
+        for path in sorted(_walk(start)):
             name = path.relative_to(self._root).as_posix()
             if name.startswith(prefix) and path.is_file() and not path.name.startswith(_HIDDEN):
                 yield name, path.stat().st_size
