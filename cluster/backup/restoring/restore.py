@@ -20,7 +20,7 @@ from mailraft.accounts.shares.private_mailboxes import describe_exposure
 from mailraft.client import AsyncClient, Consistency
 from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.concurrency import call_store, enter_store
-from mailraft.cluster.backup.format.archive import list_segment_names, load_head
+from mailraft.cluster.backup.format.archive import list_segment_names, load_head, read_head
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.backup.format.manifest import SlotOwner, list_manifest_names
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
@@ -132,7 +132,7 @@ async def restore_account(
     ignored.
 
     Nothing is written if the requested state is incomplete, unless `accept_partial` is set. A
-    restore that stops where the archived log happens to end implies `keep_new`.
+    restore to the end of an archive whose head file is lost implies `keep_new`.
 
     Raises AccountAbsentAtTimeError, MailboxAbsentAtTimeError, NotArchivedError, DamagedBackupError
     or MailraftError.
@@ -163,14 +163,14 @@ async def restore_account(
             message = f"account {account_id!r} did not exist at that time"
             hint = await suggest_other_name(target.client, account_id)
             raise AccountAbsentAtTimeError("; ".join([message, *shard.notes]), hint)
-        # Nobody has chosen the time at which a log ends, and no backup has the mail after it.
-        ends_with_log = at_ms is None and await call_store(store, has_archive, store, cluster_id)
+        # The last segments may have been lost together with the head file.
+        may_end_early = at_ms is None and await call_store(store, _has_lost_head, store, cluster_id)
         restore = AccountRestore(
             store,
             cluster_id,
             target,
             mailbox=mailbox,
-            keep_new=keep_new or ends_with_log,
+            keep_new=keep_new or may_end_early,
             before_recovery=before_recovery,
             requeue=requeue,
             accept_partial=accept_partial,
@@ -179,10 +179,10 @@ async def restore_account(
         )
         result = await restore.write(snapshot, name, start_state)
         is_asked_to_keep = keep_new or before_recovery or into or mailbox is not None
-        if result.kept and ends_with_log and not is_asked_to_keep:
+        if result.kept and may_end_early and not is_asked_to_keep:
             result.notes.append(
-                f"{result.kept} messages are not in the archived state and were kept; only a "
-                "restore with --at expunges mail"
+                f"{result.kept} messages are not in the archived state and were kept, because the "
+                "head file of the archive is lost; a restore with --at expunges them"
             )
         return replace(result, notes=[*shard.notes, *result.notes])
 
@@ -299,8 +299,11 @@ class AccountRestore:
         return account, notes
 
 
-def has_archive(store: BackupStore, cluster_id: str) -> bool:
-    """Return whether a log has been archived, as opposed to single backups only."""
+def _has_lost_head(store: BackupStore, cluster_id: str) -> bool:
+    """Return whether the store has an archived log, but no proof of how far that reached."""
+    with suppress(DamagedBackupError):
+        if read_head(store, cluster_id):
+            return False
     return bool(load_head(store, cluster_id) or list_segment_names(store, cluster_id))
 
 

@@ -131,9 +131,8 @@ async def restore_account(
     added, and nothing else changes. Quotas do not limit what is restored. A dry run lists the
     mailboxes, and the first subjects of the messages that each would get.
 
-    Without --at, a restore from a store with an archived log implies --keep-new. If the store
-    cannot supply the requested state, nothing is changed. Lost bodies of existing messages are
-    repaired.
+    If the store cannot supply the requested state, nothing is changed. Lost bodies of existing
+    messages are repaired.
 
     Example: mailraft restore account alice --store /srv/backup
     """

@@ -31,7 +31,6 @@ from tests.sim.disasters.nodes import SimulatedNode
 from tests.sim.disasters.product import GROUP, NotArchivedError, damage_store, has_quarantined_copy
 
 from mailraft.client.results import NewMessage
-from mailraft.cluster.backup.restoring.restore import has_archive
 from mailraft.wire import tokens
 
 StepFunction = Callable[[DisasterHistory, Random], Awaitable[bool]]
@@ -399,7 +398,6 @@ async def restore(history: DisasterHistory, rng: Random, *, keep_new: bool = Fal
     history.log(f"restore account {account}{option}")
     before = history.timeline.now.accounts[account]
     arrived = await history.restore(account, rng, at_ms=at_ms, keep_new=keep_new)
-    keep_new |= at_ms is None and has_archive(history.backups.store, history.cluster.id)
     expected = backed_up[account].restore_over(before) if keep_new else backed_up[account]
     expected = expected.restore_over(arrived)
     actual = history.timeline.now.accounts[account]

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.timeout(120)]
 async def test_backup_and_restore_by_commands(
     cluster: LocalCluster, client: AsyncClient, tmp_path: Path
 ) -> None:
-    """A backup plus the archived log restores an account and keeps unarchived mail."""
+    """A backup plus the archived log restores an account in place to the end of the archive."""
     directory = tmp_path / "store"
     options = (*commands.build_connection_options(cluster), "--store", str(directory))
     await client.create_account("alice")
@@ -35,9 +35,9 @@ async def test_backup_and_restore_by_commands(
     await client.deliver(b"Subject: later\r\n\r\n", to=["alice"])
 
     dry_run = await commands.run_json("restore", "account", "alice", "--dry-run", *options)
-    assert (dry_run["appended"], dry_run["expunged"]) == (2, 0)
+    assert (dry_run["appended"], dry_run["expunged"]) == (2, 1)
     restored = await commands.run_json("restore", "account", "alice", *options)
-    assert (restored["messages"], restored["appended"], restored["kept"]) == (2, 2, 1)
+    assert (restored["messages"], restored["appended"], restored["expunged"]) == (2, 2, 1)
     now = await client.list_messages("alice")
     raws = [await client.fetch_body("alice", each.id) for each in now.messages]
-    assert raws == [b"Subject: %s\r\n\r\n" % each for each in (b"later", b"kept", b"archived")]
+    assert raws == [b"Subject: kept\r\n\r\n", b"Subject: archived\r\n\r\n"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 from functools import partial
 
@@ -10,14 +12,18 @@ import pytest
 from damage_sweep import BackedUpSite, append, read_mail, run_target
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.cluster.backup.format.archive import list_segment_names
+from mailraft.cluster.backup.format.catalog import read_catalog
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
+from mailraft.cluster.backup.format.manifest import format_head_name
 from mailraft.cluster.backup.format.store import DirectoryStore
+from mailraft.cluster.backup.prune import prune
 from mailraft.cluster.backup.restoring.recovery import restore_lost_mail
 from mailraft.cluster.backup.restoring.restore import (
     UNFINISHED_ATTRIBUTE,
     restore_cluster,
 )
 from mailraft.cluster.errors import ClusterError
+from mailraft.common import private_files
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.node.consensus.forcing import FORCED_VERSION
 from mailraft.node.engine import keys
@@ -51,13 +57,51 @@ async def test_a_gap_changes_nothing_unless_it_is_accepted(site):
     assert await read_mail(site.client) == {"alice": [b"first", b"second"]}
 
 
-async def test_mail_that_is_not_archived_yet_is_kept(site):
-    """Only a restore to a chosen time expunges the mail that no backup has."""
+async def test_mail_is_kept_if_the_end_of_the_archive_is_unknown(site):
+    """Without the head file, later mail may have been in segments that are lost too."""
     await site.back_up()
     at_ms = await site.archive()
     await append(site.client, "alice", b"second")
+    assert (await site.restore("alice", dry_run=True)).expunged == 1
+    site.store.delete(format_head_name(site.cluster_id))
     assert (await site.restore("alice")).kept == 1
     assert (await site.restore("alice", at_ms=at_ms)).expunged == 1
+
+
+async def test_a_full_store_can_be_pruned(site, monkeypatch):
+    """The catalog is written after the deletions have freed space for it."""
+    old = await site.back_up()
+    await append(site.client, "alice", b"second")
+    new = await site.back_up()
+    replace_file = private_files.replace
+
+    def replace_unless_full(*arguments, **options):
+        if site.store.has(old.name):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        replace_file(*arguments, **options)
+
+    monkeypatch.setattr(private_files, "replace", replace_unless_full)
+    with pytest.raises(OSError, match=r"No space left.*chunks"):
+        site.store.put("chunks/new", b"")
+    assert prune(site.store, site.cluster_id, 1).backups == (old.id,)
+    assert list(read_catalog(site.store, site.cluster_id).backups) == [new.id]
+
+
+async def test_an_unreadable_directory_stops_a_prune(site, monkeypatch):
+    """Its manifests may refer to any chunk."""
+    backup = await site.back_up()
+    scandir = os.scandir
+
+    def deny_cluster(path):
+        if site.cluster_id in str(path):
+            raise PermissionError(errno.EACCES, "Permission denied", path)
+        return scandir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", deny_cluster)
+        with pytest.raises(PermissionError):
+            prune(site.store, site.cluster_id, 1)
+    assert all(site.store.has(each.name) for each in backup.chunks())
 
 
 async def test_a_lost_chunk_matters_only_for_missing_messages(site):
