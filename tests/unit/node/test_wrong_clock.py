@@ -22,7 +22,7 @@ from mailraft.cluster.backup.node_client import BackupNodeClient
 from mailraft.cluster.backup.restoring.restore import restore_cluster
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
-from mailraft.internal.v1 import clock_pb2
+from mailraft.internal.v1 import clock_pb2, record_pb2
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
@@ -324,6 +324,9 @@ async def test_an_upload_from_a_wrong_date_lasts_for_its_window(host):
     await host.jump(YEAR_MS)
     await host.client.upload("ann", MAIL)
     await host.jump(-YEAR_MS)
+    [(_, stored)] = host.view.scan(prefix, keys.prefix_end(prefix))
+    upload = record_pb2.UploadRecord.FromString(stored)
+    assert upload.expires_ms == host.now_ms + rules.UPLOAD_WINDOW_MS
     await host.wait(rules.UPLOAD_WINDOW_MS - HOUR_MS)
     await host.jump(HOUR_MS - 1)
     assert count_rows() == (1, 1)
