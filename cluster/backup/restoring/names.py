@@ -29,8 +29,7 @@ class SavedNames:
     def __init__(self) -> None:
         self._entries: list[DirectoryEntry] = []
         self._deleted_ms: dict[str, int] = {}
-        # The times of the documents that record former names, by account and document name.
-        self._renamed_ms: dict[tuple[str, str], int] = {}
+        self._renamed: list[str] = []
 
     def add_shard(self, shard: RestoredShard) -> None:
         """Remember the names of a shard, whose files are removed before the next one is read."""
@@ -42,10 +41,8 @@ class SavedNames:
             account = to_account(name, queries.get_account(view, name))
             account.predecessor_deleted_time_ms = self._deleted_ms.get(name, 0)
             self._entries.append(DirectoryEntry.from_account(account))
-            records = documents.scan_names(view, name, shard.clock_ms, former_names.PREFIX)
-            for document, record in records:
-                if record is not None:
-                    self._renamed_ms[name, document] = record.modified_ms
+            if any(documents.scan_names(view, name, shard.clock_ms, former_names.PREFIX)):
+                self._renamed.append(name)
         self._entries += (
             DirectoryEntry(
                 name, is_account=False, targets=tuple(each.targets), targets_set_ms=each.created_ms
@@ -56,8 +53,7 @@ class SavedNames:
 
     async def restore(self, client: AsyncClient) -> list[str]:
         """Restore the aliases whose names are unused, and return notes for the operator."""
-        renamed = sorted({account_id for account_id, _ in self._renamed_ms})
-        await former_names.remove_outdated(client, renamed, self._deleted_ms, self._renamed_ms)
+        await former_names.remove_outdated(client, self._renamed, self._deleted_ms)
         stale, notes = await self._find_stale_targets(client)
         # A catch-all must not receive the mail of an alias that is still missing.
         for entry in sorted(self._entries, key=lambda each: each.name.startswith("@")):

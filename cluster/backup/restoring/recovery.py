@@ -24,6 +24,7 @@ from mailraft.cluster.backup.restoring.replay import RestoredShard, reconstruct_
 from mailraft.cluster.backup.restoring.restore import AccountRestore, count_recoveries
 from mailraft.cluster.backup.restoring.snapshot_source import list_unreadable
 from mailraft.cluster.errors import ClusterError
+from mailraft.node.mailstore.queries import queries
 from mailraft.wire import errors
 from mailraft.wire.slots import compute_slot
 
@@ -147,6 +148,9 @@ async def _find_reason_to_skip(client: AsyncClient, snapshot: AccountSnapshot) -
         live = await client.get_account(snapshot.account_id, consistency=Consistency.LINEARIZABLE)
     except errors.AccountNotFoundError as error:
         # Without a later deletion, the recovery has lost the creation of the account.
-        is_deleted = int(error.metadata.get("deleted_time_ms", "0")) >= created_ms
+        # After a wrong date, a later deletion can have an earlier time, so any unknown one counts.
+        deleted_ms = int(error.metadata.get("deleted_time_ms", "0"))
+        known_ms = queries.deletion_time_ms(snapshot.shard.view, snapshot.account_id)
+        is_deleted = deleted_ms >= created_ms or deleted_ms not in (0, known_ms)
         return "it has been deleted or renamed since" if is_deleted else ""
     return "" if live.created_time_ms == created_ms else "it has been created again"

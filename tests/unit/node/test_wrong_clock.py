@@ -19,6 +19,9 @@ from mailraft.client.ids import request_ids
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
+from mailraft.cluster.backup.restoring.account import read_account
+from mailraft.cluster.backup.restoring.recovery import _find_reason_to_skip
+from mailraft.cluster.backup.restoring.replay import load_shard
 from mailraft.cluster.backup.restoring.restore import restore_cluster
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
@@ -245,17 +248,43 @@ async def test_documents_and_freezes_return_to_the_present(host):
 
 
 async def test_a_deletion_at_a_wrong_date_is_redated(host):
-    """A deleted name lies in the past again, and a rename at that date is still recognized."""
+    """A deleted name lies in the past again, and its second owner cannot pass for the first."""
     client = host.client
     await host.jump(YEAR_MS)
     await client.create_account("old")
     await client.delete_account("old")
     await former_names.record_former_name(client, "ann", "old")
+    await host.jump(1000)
+    await client.create_account("old")
+    await client.delete_account("old")
     await host.jump(-YEAR_MS)
     await client.create_account("old")
     assert (await client.get_account("old")).predecessor_deleted_time_ms == host.now_ms
-    assert await former_names.is_former_name(client, "ann", "old", host.now_ms)
-    assert not await former_names.is_former_name(client, "ann", "old", host.now_ms + HOUR_MS)
+    assert not await former_names.is_former_name(client, "ann", "old", host.now_ms)
+
+
+async def test_no_former_name_is_recorded_while_the_clock_stands_still(host):
+    """All deletions of a name get the same time while the nodes are behind."""
+    stopped_ms = host.now_ms
+    await host.jump(-2 * HOUR_MS)
+    await host.client.create_account("old")
+    await host.client.delete_account("old")
+    await former_names.record_former_name(host.client, "ann", "old")
+    assert not await former_names.is_former_name(host.client, "ann", "old", stopped_ms)
+
+
+async def test_a_deleted_account_from_a_wrong_date_is_not_taken_for_lost(host, tmp_path):
+    """The deletion counts, although it seems to precede the creation."""
+    client = host.client
+    store = DirectoryStore(tmp_path / "backups", create=True)
+    await host.jump(YEAR_MS)
+    await client.create_account("gone")
+    async with BackupNodeClient(await client.cluster_map(), Insecure()) as nodes:
+        manifest = await create(nodes, store)
+    await host.jump(-YEAR_MS)
+    await client.delete_account("gone")
+    with load_shard(store, manifest, 1) as shard:
+        assert "deleted" in await _find_reason_to_skip(client, read_account(shard, "gone"))
 
 
 async def test_a_cursor_from_a_wrong_date_misses_no_change(host):
@@ -277,13 +306,12 @@ async def test_a_cursor_from_a_wrong_date_misses_no_change(host):
 async def test_a_restore_drops_a_reused_former_name_from_a_wrong_date(host, tmp_path):
     """The second owner of a name cannot open the account that the first one was renamed to."""
     client = host.client
-    await host.jump(YEAR_MS)
-    for name in ("kept", "reused"):
+    for name, offset_ms in (("kept", 0), ("reused", YEAR_MS)):
+        await host.jump(offset_ms)
         await client.create_account(name)
         await client.delete_account(name)
         await former_names.record_former_name(client, "ann", name)
     await host.jump(-YEAR_MS)
-    await host.wait(HOUR_MS)
     await client.create_account("reused")
     await client.delete_account("reused")
     store = DirectoryStore(tmp_path / "backups", create=True)
