@@ -25,6 +25,8 @@ from mailraft.wire import errors
 
 ROUNDS_MAX = 1_000
 CONCURRENT = 8
+READ_BYTES_MAX = 32 * 1024 * 1024
+READS_MAX = 1_000  # A round gives up on a log whose end it has not reached after this many reads.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,15 +48,15 @@ class BackupRollForward:
         shards = []
         new_bytes = self.manifest.new_bytes
         for shard in self.manifest.shards:
-            count = indexes[shard.group] - shard.index
-            if not count:
-                shards.append(shard)
-                continue
+            advanced = shard
             # The entries are read again, so that those of all shards are never in memory at once.
-            entries = await self._read(shard.group, shard.index)
-            advanced, written_bytes = await call_in_thread(self._apply, shard, entries[:count])
+            while count := indexes[shard.group] - advanced.index:
+                entries, _ = await self._read(shard.group, advanced.index)
+                if not entries:
+                    raise errors.UnavailableError(f"the log of shard {shard.group} ended early")
+                advanced, size_bytes = await call_in_thread(self._apply, advanced, entries[:count])
+                new_bytes += size_bytes
             shards.append(advanced)
-            new_bytes += written_bytes
         return replace(self.manifest, shards=tuple(shards), new_bytes=new_bytes)
 
     async def _find_indexes(self, outdated: set[int]) -> dict[int, int]:
@@ -65,15 +67,18 @@ class BackupRollForward:
         indexes = {each.group: each.index for each in self.manifest.shards}
 
         async def advance(group: int) -> set[int]:
-            entries = await self._read(group, indexes[group])
-            indexes[group] += len(entries)
             affected = set[int]()
-            for deletion in _iter_deletions(entries):
-                if deletion.alias_target:
-                    affected.add(self.find_shard(deletion.alias_target))
-                elif deletion.HasField("if_in_state"):  # A rename may drop the old address.
-                    affected.update(indexes)
-            return affected - {group}
+            for _ in range(READS_MAX):
+                entries, applied_index = await self._read(group, indexes[group])
+                indexes[group] += len(entries)
+                for deletion in _iter_deletions(entries):
+                    if deletion.alias_target:
+                        affected.add(self.find_shard(deletion.alias_target))
+                    elif deletion.HasField("if_in_state"):  # A rename may drop the old address.
+                        affected.update(indexes)
+                if indexes[group] >= applied_index:
+                    return affected - {group}
+            raise errors.UnavailableError(f"the log of shard {group} grows faster than it is read")
 
         for _ in range(ROUNDS_MAX):
             reads = [partial(advance, each) for each in sorted(outdated)]
@@ -82,8 +87,11 @@ class BackupRollForward:
                 return indexes
         raise errors.UnavailableError("the renames are faster than the reads of the logs")
 
-    async def _read(self, group: int, after_index: int) -> list[Entry]:
-        read = await self.nodes.read_log(group, after_index, self.bytes_per_s)
+    async def _read(self, group: int, after_index: int) -> tuple[list[Entry], int]:
+        """Return the next entries up to a size limit, and the applied index of the shard."""
+        read = await self.nodes.read_log(
+            group, after_index, self.bytes_per_s, bytes_max=READ_BYTES_MAX
+        )
         if read.gap:
             raise errors.UnavailableError(f"the log of shard {group} was compacted")
         history = compute_history(read.applied_index, read.configuration_version)
@@ -91,7 +99,7 @@ class BackupRollForward:
             raise errors.UnavailableError(f"shard {group} had a forced recovery")
         if read.last_slot < max(self.manifest.collect_slots(group), default=0):
             raise errors.UnavailableError(f"shard {group} was split")
-        return entries_from_wire(read.entries)
+        return entries_from_wire(read.entries), read.applied_index
 
     def _apply(self, shard: ShardBackup, entries: list[Entry]) -> tuple[ShardBackup, int]:
         """Store the state that follows the entries, and return it with the bytes written."""

@@ -173,6 +173,9 @@ async def test_a_backup_follows_renames_in_every_pass(
     keep_old_address: bool,
 ) -> None:
     """A backup that is slower than the renames completes, and has the account."""
+    # Each read of a log then returns a single entry.
+    monkeypatch.setattr("mailraft.cluster.backup.roll_forward.READ_BYTES_MAX", 1)
+    monkeypatch.setattr("mailraft.node.admin.backup.STEP_BYTES", 1)
     names = await rename_during_backups(old, monkeypatch, 100, keep_old_address=keep_old_address)
     await back_up_and_restore(old, new, tmp_path)
     restored = {each.account_id: each.usage.messages async for each in new.list_accounts()}
@@ -184,7 +187,7 @@ async def test_a_backup_follows_renames_in_every_pass(
     assert verify(store, manifest.cluster_id).problems == []
 
 
-async def report_gap(*_: object) -> LogRead:
+async def report_gap(*_: object, **_options: object) -> LogRead:
     """Replace `read_log` with the response of nodes that have compacted their logs."""
     return LogRead(gap=True)
 
