@@ -366,6 +366,7 @@ class NodeServer:
             stopped=lambda: [group for group, each in replicas.items() if each.stopped],
             rewriters={options.data_dir / MAP_FILE: self.cluster.mark_adopted},
             check_packs=self.pack_scrub.scrub,
+            on_intact=self._repairs.on_intact,
         )
 
     # ---- lifecycle -------------------------------------------------------------------------------

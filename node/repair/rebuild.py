@@ -9,6 +9,7 @@ consensus/rejoin.py).
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -82,12 +83,19 @@ class FileDamageHandler:
         """
         self._directory, self._view, self._abort = directory, view, abort
         self.reason = ""
+        self._reported_s = 0.0
+
+    def clear_before(self, time_s: float) -> None:
+        """Forget the damage unless it was reported again since a monotonic time."""
+        if self._reported_s < time_s:
+            self.reason = ""
 
     def on_damage(self, error: FileDamagedError) -> None:
         """Record file damage, and abort the node if its peers can rebuild it.
 
         This method never raises, because the operation that found the damage raises its own error.
         """
+        self._reported_s = time.monotonic()
         if self.reason:
             return
         self.reason = str(error)

@@ -9,6 +9,7 @@ then.
 from __future__ import annotations
 
 import logging
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -69,6 +70,7 @@ class RepairManager:
         self._unrepairable = (
             ""  # Describes the last damaged shard that has no majority on other nodes.
         )
+        self._unrepairable_s = 0.0
         # The reason for the current quarantine, or "" if there is none.
         self.quarantine_reason = quarantine.read_reason(directory) or ""
 
@@ -87,6 +89,7 @@ class RepairManager:
             return
         if not has_majority_without_one(configuration):
             self._unrepairable = f"shard {group}: {reason}"
+            self._unrepairable_s = time.monotonic()
             log.critical("shard %d is damaged, and no other node has its data: %s", group, reason)
             return
         self.counters.damaged += 1
@@ -95,6 +98,12 @@ class RepairManager:
     def report_damage(self, group: GroupId, reason: str) -> None:
         """Schedule a damaged replica for quarantine in the next round, without waiting for it."""
         self._reported_damage.setdefault(group, reason)
+
+    def on_intact(self, start_s: float) -> None:
+        """Forget the damage from before the start of a scrub pass that has found none."""
+        self._files.clear_before(start_s)
+        if self._unrepairable_s < start_s:
+            self._unrepairable = ""
 
     @property
     def damage(self) -> str:

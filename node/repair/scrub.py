@@ -78,6 +78,7 @@ class Scrub:
         stopped: Callable[[], list[GroupId]],
         rewriters: Mapping[Path, Callable[[], None]],
         check_packs: Callable[[GroupId], Awaitable[int]] | None = None,
+        on_intact: Callable[[float], None] = lambda _: None,
     ) -> None:
         """Create the scrubber, and load its saved progress.
 
@@ -85,6 +86,7 @@ class Scrub:
         `stopped` returns the groups whose replicas have stopped, which are checked immediately.
         `rewriters` maps additional files to check to the functions that rewrite them from memory.
         `check_packs` checks a shard's cold storage, and returns the number of new errors.
+        `on_intact` receives the monotonic start time of each uninterrupted pass without errors.
         """
         self._directory, self._store = directory, store
         self._automatic, self._adapts_rate = bytes_per_s != 0, bytes_per_s is None
@@ -93,6 +95,7 @@ class Scrub:
         self._file_damaged, self._replica_damaged = file_damaged, replica_damaged
         self._stopped, self._checked_stopped = stopped, set[GroupId]()
         self._rewriters, self._check_packs = rewriters, check_packs
+        self._on_intact = on_intact
         self._is_requested = False
         self._wakeup = asyncio.Event()
         self._first_pass_s = time.monotonic() + FIRST_PASS_DELAY_S
@@ -136,6 +139,9 @@ class Scrub:
         """Run one scrub pass, which verifies the stored data, or resume an interrupted pass."""
         state = self.state
         self.running = True
+        start_s = time.monotonic()
+        earlier_errors = state.errors
+        is_resumed = bool(self._position.begun_ms) or state.group >= 0
         try:
             if not self._position.begun_ms:
                 state.begun_ms, state.read_bytes = _wall_ms(), 0
@@ -155,6 +161,8 @@ class Scrub:
                     state.errors += lost_packs
                 state.group = group + 1
                 await self._save()
+            if not is_resumed and state.errors == earlier_errors:
+                self._on_intact(start_s)
             state.completed_ms, state.completed_bytes = _wall_ms(), state.read_bytes
             state.group, state.passes = -1, state.passes + 1
             self._position = ScrubPosition()

@@ -157,10 +157,15 @@ async def test_lost_bodies_are_repaired_in_place(site):
     request = pb.RepairBodiesRequest(group=1, account_id="alice", messages=[number])
     request.copies.add(message=number, stored=bodies.encode(b"wrong"))
     assert (await site.target.nodes.repair_bodies(1, request, 60)).lost
+    await site.node._scrub.run_pass()
+    assert site.node._repairs.damage
 
     result = await site.restore("alice")
     assert (result.repaired, result.appended, result.damaged) == (2, 0, [])
     assert await read_mail(site.client) == before
+    await site.node._repairs.run_round()
+    await site.node._scrub.run_pass()
+    assert not site.node._repairs.damage
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
