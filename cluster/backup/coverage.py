@@ -14,6 +14,7 @@ from mailraft.cluster.backup.format.history import HistoryPosition
 from mailraft.cluster.backup.inventory import StoreInventory
 from mailraft.cluster.backup.log_survey import LogSpan, LogSurvey, SplitPoint
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.backup.wrong_dates import WRONG_CLOCK, WrongDatePeriod
 
 NOT_ARCHIVED = "the log was not archived, or has been pruned"
 FORCED_RECOVERY = "the shard had a forced recovery"
@@ -163,7 +164,25 @@ class _ShardTimeline:
         elif not result.ranges:
             self._open_gap(0, "", "there is no backup of the shard")
         result.ranges = [each for each in result.ranges if each.from_ms <= each.until_ms]
+        for period in self._survey.wrong_dates.list_periods(result.shard):
+            self._exclude(period)
         return result
+
+    def _exclude(self, period: WrongDatePeriod) -> None:
+        """Turn the parts of the ranges that lie within a period into gaps."""
+        result = self._result
+        ranges = []
+        for each in result.ranges:
+            if each.until_ms <= period.from_ms or period.until_ms <= each.from_ms:
+                ranges.append(each)
+                continue
+            from_ms = max(each.from_ms, period.from_ms)
+            until_ms = min(each.until_ms, period.until_ms)
+            result.gaps.append(CoverageGap(from_ms, until_ms, WRONG_CLOCK, is_damage=False))
+            ranges.append(TimeRange(each.from_ms, period.from_ms))
+            ranges.append(TimeRange(period.until_ms, each.until_ms))
+        result.ranges = [each for each in ranges if each.from_ms <= each.until_ms]
+        result.gaps.sort(key=lambda each: each.from_ms)
 
     def _iter_points(self) -> Iterator[_BasePoint]:
         damaged = self._inventory.damaged

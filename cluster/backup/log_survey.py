@@ -24,6 +24,7 @@ from mailraft.cluster.backup.format.segment_name import (
     parse_link,
 )
 from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.wrong_dates import WrongDateSurvey
 from mailraft.internal.v1 import backup_service_pb2 as pb
 
 
@@ -67,6 +68,7 @@ class LogSurvey:
         self._contents: dict[str, dict[int, LogSpan]] = {}  # By segment and shard.
         self.spans = defaultdict[int, list[LogSpan]](list)
         self.splits: dict[int, SplitPoint] = {}  # By child.
+        self.wrong_dates = WrongDateSurvey()
 
     def run(self, names: list[str], head: Mapping[int, ArchivePosition]) -> None:
         """Survey the segments with these names. `head` must have been read before the listing."""
@@ -112,6 +114,7 @@ class LogSurvey:
             if isinstance(segment, str):
                 self._damaged[name] = segment
                 continue
+            self.wrong_dates.add(name, segment)
             self._contents[name] = {each.group: _to_span(each) for each in segment.shards}
             for shard in segment.shards:
                 if shard.HasField("origin"):

@@ -15,6 +15,7 @@ import zstandard
 from google.protobuf.message import DecodeError
 
 from mailraft.cluster.backup.concurrency import read_ahead
+from mailraft.cluster.backup.format.clock_runs import REORDER_MS, ClockRun, join_runs, list_runs
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError, seal, unseal
 from mailraft.cluster.backup.format.history import compute_history
 from mailraft.cluster.backup.format.manifest import format_head_name, format_log_prefix
@@ -63,6 +64,7 @@ class LogArchive:
     origins: dict[int, cluster_pb2.ShardOrigin] = field(default_factory=dict)  # By child.
     _last_name: str = ""
     _segment_positions: dict[int, ArchivePosition] = field(default_factory=dict)  # In the last one.
+    _last_runs: dict[int, list[ClockRun]] = field(default_factory=dict)  # In the last segment.
     _has_lost_end: bool = False  # The head file is ahead of the last segment.
     _head_due_s: float = -math.inf
     _copy_due_s: float = -math.inf
@@ -96,6 +98,7 @@ class LogArchive:
         for shard in segment.shards:
             if shard.HasField("origin"):
                 self.origins[shard.group] = shard.origin
+            self._last_runs[shard.group] = list_runs(shard)
             stored = get_position(shard)
             self._segment_positions[shard.group] = stored
             head_position = self.positions.get(shard.group)
@@ -125,6 +128,10 @@ class LogArchive:
         times that the next head file may overwrite. With `force_head`, the head file is written
         even if only its times have changed.
         """
+        if any(self._steps_back(key, entries.get(key, []), new) for key, new in positions.items()):
+            # Only the head file shows how far the clock of an idle shard had advanced.
+            self.add({}, {}, force_segment=True)
+            force_segment = True
         self.positions |= positions
         stored = 0
         is_continuous = self._is_continuous(entries)
@@ -142,10 +149,13 @@ class LogArchive:
                     for group, position in sorted(self.positions.items())
                 ]
             )
+            runs = {each.group: list_runs(each) for each in segment.shards}
+            is_continuous = is_continuous and not self._has_clock_jump(runs)
             sealed = encode_segment(segment)
             name = self._generate_segment_name(len(sealed), is_continuous=is_continuous)
             self.store.put(name, sealed)
             self._last_name = name
+            self._last_runs = runs
             self._segment_positions = dict(self.positions)
             self._has_lost_end = False
             stored = len(sealed)
@@ -165,6 +175,21 @@ class LogArchive:
             group: (each.history, each.index - len(entries.get(group, ())))
             for group, each in self.positions.items()
         }
+
+    def _steps_back(
+        self, group: int, entries: list[raft_pb2.LogEntry], position: ArchivePosition
+    ) -> bool:
+        """Return whether new entries or their position are dated before the archived position."""
+        runs = list_runs(pb.ShardLog(entries=entries[:1], time_ms=position.time_ms))
+        archived_ms = self.positions[group].time_ms if group in self.positions else 0
+        return bool(runs) and runs[0].first_ms < archived_ms - REORDER_MS
+
+    def _has_clock_jump(self, runs: Mapping[int, list[ClockRun]]) -> bool:
+        """Return whether a new segment has a jump, which counts as a break like a rewind."""
+        return any(
+            len(join_runs(self._last_runs.get(group, [])[-1:] + added)) > 1
+            for group, added in runs.items()
+        )
 
     def _write_head(self, *, force_copy: bool) -> None:
         sealed = encode_head(self.positions)

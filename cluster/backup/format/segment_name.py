@@ -19,7 +19,7 @@ class SegmentLink:
 
     previous_ms: int  # The time in the name of the preceding segment, or 0 if there was none.
     size_bytes: int  # The size before encryption.
-    # The predecessor has the same shards, and each continues without a gap or a clock rewind.
+    # The predecessor has the same shards, and each continues without a gap or a clock jump.
     is_continuous: bool
 
 

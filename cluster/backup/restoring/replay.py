@@ -30,11 +30,13 @@ from mailraft.cluster.backup.format.manifest import (
 )
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError
 from mailraft.cluster.backup.restoring.archived_log import ChildStartEntry, LogAfterBackup
-from mailraft.cluster.backup.restoring.base_backups import BaseBackups
+from mailraft.cluster.backup.restoring.base_backups import BaseBackups, NotArchivedError
 from mailraft.cluster.backup.restoring.known_backups import KnownBackups
 from mailraft.cluster.backup.restoring.partial_base import PartialBase
-from mailraft.cluster.backup.restoring.rewinds import find_last_rewind
+from mailraft.cluster.backup.restoring.rewinds import find_last_rewind, list_wrong_dates
 from mailraft.cluster.backup.restoring.shortfall import PARTIAL_HINT, RestoreGoal
+from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.backup.wrong_dates import WRONG_CLOCK
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.interfaces import (
@@ -277,9 +279,26 @@ class _ShardReplay:
         shard.notes = self.known.notes
         if shard.shortfall is not None:
             shard.shortfall.hint = self.bases.suggest_time(self.goal.at_ms) or PARTIAL_HINT
+        else:
+            shard.shortfall = self._find_wrong_date(base, log.group, shard.position[0])
+        if shard.shortfall is not None:
             shard.notes.append(f"the restore is partial: {shard.shortfall}")
         shard.unreadable = self.find_unreadable(shard)
         return shard
+
+    def _find_wrong_date(self, base: BackupManifest, group: int, index: int) -> ClusterError | None:
+        """Return an error if a wrong clock may have ended the replay at `index`."""
+        at_ms = self.goal.at_ms
+        if at_ms is None:
+            return None
+        for period in list_wrong_dates(self.store, base.cluster_id, group):
+            if period.affects(at_ms, index):
+                return NotArchivedError(
+                    f"the state of shard {group} at that time is unknown, because {WRONG_CLOCK} "
+                    f"until {format_time(period.until_ms)}",
+                    PARTIAL_HINT,
+                )
+        return None
 
     def _replay(
         self, stack: ExitStack, base: BackupManifest, *, trust: bool

@@ -7,7 +7,7 @@ A restore to a later time must not stop at them.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import dropwhile
+from itertools import dropwhile, pairwise
 
 from mailraft.cluster.backup.format.archive import (
     iter_rewinds,
@@ -17,6 +17,7 @@ from mailraft.cluster.backup.format.archive import (
 from mailraft.cluster.backup.format.manifest import BackupManifest, ShardSelector, SlotOwner
 from mailraft.cluster.backup.format.segment_name import parse_link
 from mailraft.cluster.backup.format.store import BackupStore
+from mailraft.cluster.backup.wrong_dates import WrongDatePeriod, WrongDateSurvey
 from mailraft.internal.v1 import backup_service_pb2 as pb
 from mailraft.internal.v1 import raft_pb2
 from mailraft.node.consensus.forcing import history_number
@@ -29,7 +30,8 @@ def find_last_rewind(
     shard = base.shard(group)
     assert shard is not None, "the caller checked that the backup has this shard"
     last_index = 0
-    for _, segment in iter_segments_or_damage(store, _iter_candidates(store, base.cluster_id)):
+    names = list_segment_names(store, base.cluster_id)
+    for _, segment in iter_segments_or_damage(store, _iter_candidates(names)):
         if isinstance(segment, str):
             continue
         for index, time_ms in iter_rewinds(_iter_own_entries(segment, shard.group, group)):
@@ -39,9 +41,22 @@ def find_last_rewind(
     return last_index
 
 
-def _iter_candidates(store: BackupStore, cluster_id: str) -> Iterator[str]:
-    """Yield the few segments that may have a rewind. Releases without links had none."""
+def list_wrong_dates(store: BackupStore, cluster_id: str, group: int) -> list[WrongDatePeriod]:
+    """Return the periods in which the commands of a shard were dated by a wrong clock."""
     names = list_segment_names(store, cluster_id)
+    breaks = set(_iter_candidates(names))
+    ends = {previous for previous, name in pairwise(names) if name in breaks}
+    if breaks:
+        ends.add(names[-1])
+    survey = WrongDateSurvey()
+    for name, segment in iter_segments_or_damage(store, sorted(breaks | ends)):
+        if not isinstance(segment, str):
+            survey.add(name, segment)
+    return survey.list_periods(group)
+
+
+def _iter_candidates(names: list[str]) -> Iterator[str]:
+    """Yield the few segments that may have a rewind. Releases without links had none."""
     for name in dropwhile(lambda each: parse_link(each) is None, names):
         link = parse_link(name)
         if link is None or not link.is_continuous:

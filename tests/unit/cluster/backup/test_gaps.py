@@ -27,6 +27,7 @@ from mailraft.cluster.cli import app
 from mailraft.cluster.errors import ClusterError
 from mailraft.internal.v1 import command_pb2
 
+HOUR_MS = 3_600_000
 YEAR_MS = 365 * 86_400_000
 
 
@@ -196,12 +197,56 @@ def test_a_restore_continues_through_a_clock_that_was_ahead(shard):
     shard.archive(shard.log, shard.index - 1, shard.index, 35)
     names = shard.add_segments(40)
     assert [shard.count_restored(each) for each in (15, 35, 45)] == [1, 3, 4]
-    assert shard.list_ranges() == [(0, 45)]
+    assert shard.list_ranges() == [(0, 15), (30, 45)]
     with pytest.raises(ClusterError, match="archived only until"):
         shard.count_restored(50)
     shard.store.delete(names[2])
     with pytest.raises(ClusterError, match="is missing"):
         shard.count_restored(45)
+
+
+@pytest.mark.parametrize("offset_ms", [YEAR_MS, 2 * HOUR_MS, -2 * HOUR_MS, -YEAR_MS])
+def test_a_period_with_a_wrong_clock_is_not_restored(shard, offset_ms):
+    """The outages before and after that period remain restorable."""
+    start_ms = 10 * HOUR_MS
+    end_ms = start_ms + 3 * HOUR_MS
+    wrong_ms = range(start_ms + offset_ms + 10, end_ms + offset_ms, HOUR_MS // 2)
+    shard.add_segments(10, start_ms, *wrong_ms)
+    rewind = {"rewind_from_ms": START_MS + wrong_ms[-1]} if offset_ms > 0 else {}
+    shard.execute(command_pb2.Command(time_ms=START_MS + end_ms, adjust_clock=rewind))
+    shard.archive(shard.log, shard.index - 1, shard.index, end_ms)
+    shard.add_segments(30 * HOUR_MS)
+    assert shard.list_ranges() == [(0, start_ms + 5), (end_ms, 30 * HOUR_MS + 5)]
+    for at_ms in (start_ms + 20, end_ms - 20):
+        with pytest.raises(ClusterError, match="clocks of the nodes were wrong"):
+            shard.count_restored(at_ms)
+    assert shard.count_restored(start_ms + 20, accept_partial=True) >= 2
+    assert shard.count_restored(5 * HOUR_MS) == 1
+    assert shard.count_restored(20 * HOUR_MS) == 8
+
+
+@pytest.mark.parametrize("offset_ms", [240_000, -240_000])
+def test_the_times_around_a_small_step_back_are_not_restored(shard, offset_ms):
+    """The step is found even in a shard that was idle for longer than its size."""
+    start_ms = HOUR_MS // 2
+    shard.add_segments(10)
+    shard.archive(shard.log, shard.index, shard.index, start_ms)
+    shard.add_segments(start_ms + offset_ms, start_ms + 100, HOUR_MS)
+    for at_ms in (start_ms - 200, start_ms + 200):
+        assert not any(first <= at_ms <= last for first, last in shard.list_ranges())
+        with pytest.raises(ClusterError, match="clocks of the nodes were wrong"):
+            shard.count_restored(at_ms)
+    assert [shard.count_restored(each) for each in (20, HOUR_MS - 1)] == [1, 3]
+
+
+def test_a_backlog_of_the_archiver_is_no_wrong_clock(shard):
+    """The position keeps its old time until the archiver has caught up."""
+    shard.add_segments(10)
+    shard.deliver("alice", b"late", HOUR_MS // 2)
+    shard.archive(shard.log, shard.index - 1, shard.index, 15)
+    shard.log.add({}, {}, force_segment=True)
+    shard.add_segments(HOUR_MS)
+    assert shard.list_ranges() == [(0, HOUR_MS + 5)]
 
 
 async def test_a_sample_of_the_damage_sweep(tmp_path):

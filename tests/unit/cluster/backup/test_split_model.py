@@ -271,6 +271,7 @@ async def test_earlier_releases_reject_only_the_files_that_follow_a_split(site, 
         patches.setattr(envelope, "SPLIT_FORMAT", envelope.FORMAT)
         # Those releases do not search the later segments for a rewind of the clock.
         patches.setattr(replay, "find_last_rewind", lambda *_: 0)
+        patches.setattr(replay, "list_wrong_dates", lambda *_: [])
         assert site.restore(before_ms) == site.history[before_ms]
         with pytest.raises(envelope.NewerBackupError):
             site.restore()
