@@ -117,7 +117,7 @@ MUTANTS = (
         "a dead pack has no grace period",
         UNSAFE_DELETION,
         "key rotation",
-        (_COLLECTOR, "pack.dead_ms + grace_ms <= now_ms", "True"),
+        (_COLLECTOR, "pack.dead_ms <= cutoff_ms", "True"),
     ),
     _define(
         "a pack is forgotten although its deletion has failed",

@@ -193,10 +193,11 @@ def test_the_write_ahead_log_is_trimmed_while_that_fits(disk, monkeypatch, free_
 
 def test_a_small_disk_can_rewrite_its_blob_files_within_its_reserve(disk, monkeypatch):
     """One large file of mostly live bodies would block all garbage collection on a full disk."""
-    monkeypatch.setattr(RocksBackend, "usage", lambda _: DiskUsage(50 << 20, 5 << 20))
+    monkeypatch.setattr(RocksBackend, "usage", lambda _: DiskUsage(50 << 20, 30 << 20))
     disk.restart()
     disk.add(20, 200_000)
     disk.store.flush_memtables()
+    monkeypatch.setattr(RocksBackend, "usage", lambda _: DiskUsage(50 << 20, 5 << 20))
     disk.delete(3)
     assert disk.store.collect_garbage(0.0)
 
