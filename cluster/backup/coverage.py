@@ -10,6 +10,7 @@ from collections.abc import Container, Iterator
 from dataclasses import dataclass, field, replace
 from functools import reduce
 
+from mailraft.cluster.backup.format.clock_runs import JUMP_MS
 from mailraft.cluster.backup.format.history import HistoryPosition
 from mailraft.cluster.backup.inventory import StoreInventory
 from mailraft.cluster.backup.log_survey import LogSpan, LogSurvey, SplitPoint
@@ -153,7 +154,10 @@ class _ShardTimeline:
 
     def build(self) -> ShardCoverage:
         result = self._result
-        for point in sorted(self._iter_points()):
+        points = sorted(self._iter_points())
+        for point in points:
+            if not points[-1].damage and point.clock_ms > points[-1].clock_ms + JUMP_MS:
+                continue  # The clock was rewound since, so this backup covers no true time.
             if point.position > self._reached:
                 self._start_at(point)
             elif point.position == self._reached:

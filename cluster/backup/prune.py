@@ -15,10 +15,12 @@ from mailraft.cluster.backup.format.archive import (
     ArchivePosition,
     get_position,
     list_segment_names,
+    load_head,
     read_segment,
 )
 from mailraft.cluster.backup.format.catalog import record_prune
 from mailraft.cluster.backup.format.chunks import find_damage
+from mailraft.cluster.backup.format.clock_runs import JUMP_MS
 from mailraft.cluster.backup.format.envelope import BackupFileKind, DamagedBackupError
 from mailraft.cluster.backup.format.manifest import (
     BackupChunk,
@@ -90,7 +92,7 @@ def prune(
         usable = own
         if drop_damaged:
             usable = [each for each in own if each is own[-1] or not checker.find_problem(each)]
-        recent = usable[-max(1, keep) :]
+        recent = _select_recent(usable, keep, load_head(store, cluster_id))
         logged = [each for each in own if each in recent or compute_tag(each.name) in parents]
         newest_ms = own[-1].began_ms if own else 0
         older = usable[: -len(recent)]
@@ -131,6 +133,28 @@ def prune(
         freed,
         len(own) - len(removed),
     )
+
+
+def _select_recent(
+    usable: list[BackupManifest], keep: int, head: dict[int, ArchivePosition]
+) -> list[BackupManifest]:
+    """Return the newest backups, extended if a clock that was ahead has dated all of them.
+
+    No restore to a time can start from such a backup.
+    """
+    start = max(0, len(usable) - max(1, keep))
+    for number in reversed(range(len(usable))):
+        if not _is_dated_ahead(usable[number], head):
+            return usable[min(start, number) :]
+    return usable[start:]
+
+
+def _is_dated_ahead(manifest: BackupManifest, head: dict[int, ArchivePosition]) -> bool:
+    for shard in manifest.shards:
+        position = head.get(shard.group, ArchivePosition(0))
+        if position.index > shard.index and 0 < position.time_ms < shard.clock_ms - JUMP_MS:
+            return True
+    return False
 
 
 def _write_unless_full(write: Callable[[], None]) -> bool:

@@ -249,6 +249,22 @@ def test_a_backlog_of_the_archiver_is_no_wrong_clock(shard):
     assert shard.list_ranges() == [(0, HOUR_MS + 5)]
 
 
+def test_a_backup_with_a_future_date_covers_no_time(shard):
+    """A prune keeps its predecessor until a correctly dated backup exists."""
+    shard.add_segments(10, YEAR_MS)
+    shard.back_up(YEAR_MS + 1)
+    rewind = {"rewind_from_ms": START_MS + YEAR_MS}
+    shard.execute(command_pb2.Command(time_ms=START_MS + 30, adjust_clock=rewind))
+    shard.archive(shard.log, shard.index - 1, shard.index, 35)
+    shard.add_segments(40)
+    prune(shard.store, CLUSTER, 1)
+    assert shard.count_restored(35) == 2
+    shard.back_up(50)
+    prune(shard.store, CLUSTER, 1, monthly=1)
+    assert shard.list_ranges() == [(0, 1), (40, 50)]
+    assert prune(shard.store, CLUSTER, 1).kept == 1
+
+
 async def test_a_sample_of_the_damage_sweep(tmp_path):
     """`make backup` runs all cases, also in a bucket."""
     cases = [DamageCase("bodies", "first", "corrupt")]
