@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 import hmac
 import json
+import re
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing
@@ -18,6 +19,7 @@ from typing import Final
 
 from mailraft.accounts.queue.entries import CHUNK_BYTES
 from mailraft.gateway.common.spool import SpooledMessage
+from mailraft.gateway.outgoing.redirect import LOOP_FIELD
 from mailraft.gateway.queue.claim import Claim
 from mailraft.gateway.queue.handler import PermanentError
 from mailraft.mime.addresses import parse_addresses
@@ -31,6 +33,7 @@ _DIGEST: Final = "sha256"
 _SIGNATURE: Final = "signature"
 _SIGNED_ATTRIBUTES: Final = ("sender", "recipient", "recipients", _DIGEST)
 _AUTHOR_FIELDS: Final = (b"from", b"sender", b"resent-from", b"resent-sender")
+_REDIRECTED_FROM: Final = re.compile(LOOP_FIELD.encode() + rb":\s+([^\s<>]{1,512})\r\n")
 _AUTHORS_MAX: Final = 8
 _HEADER_BYTES_MAX: Final = 64 * 1024
 _REFUSAL: Final = "the mail was queued with a restricted certificate, and"
@@ -66,9 +69,16 @@ class SenderCheck:
         return signature.isascii() and hmac.compare_digest(signature, expected)
 
     async def check_envelope(self, claim: Claim) -> None:
-        """Raise PermanentError unless the envelope sender is null or the account may use it."""
-        if sender := claim.entry.attributes["sender"]:
-            await self._check_address(claim, sender)
+        """Raise PermanentError unless the envelope sender is null or the account may use it.
+
+        A restricted gateway relies on others to retry its redirects. Their original sender cannot
+        be verified, so the address of the redirecting user replaces it.
+        """
+        attributes = claim.entry.attributes
+        if attributes.get("action") == "redirect" and attributes["sender"]:
+            attributes["sender"] = await _read_redirecting_user(claim) or attributes["sender"]
+        if attributes["sender"]:
+            await self._check_address(claim, attributes["sender"])
 
     async def read_chunks(self, claim: Claim, *, is_trusted: bool) -> AsyncGenerator[bytes, None]:
         """Yield a queued message, or raise PermanentError before its end if it must not be sent.
@@ -100,6 +110,13 @@ class SenderCheck:
     def _compute_signature(self, attributes: Mapping[str, str]) -> str:
         signed = json.dumps([attributes.get(name) for name in _SIGNED_ATTRIBUTES])
         return hmac.new(self._key, signed.encode(), hashlib.sha256).hexdigest()
+
+
+async def _read_redirecting_user(claim: Claim) -> str:
+    """Return the address in the field with which a gateway begins a redirect, or ""."""
+    async with aclosing(claim.read_chunks()) as chunks:
+        match = _REDIRECTED_FROM.match(await anext(chunks, b""))
+    return match[1].decode(errors="replace") if match else ""
 
 
 def _list_authors(first_chunk: bytes) -> set[str]:

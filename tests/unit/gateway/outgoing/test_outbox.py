@@ -420,6 +420,8 @@ async def enqueue_restricted(site: Site, composer: Outbox, mail: OutgoingMail) -
         ("vacation", "", b"From: alice@x.org\r\n\r\n", True),
         ("redirect", "alice@x.org", b"From: bob@x.org\r\n\r\n", True),
         ("redirect", "bob@x.org", b"From: alice@x.org\r\n\r\n", False),
+        ("redirect", "bob@x.org", b"X-Sieve-Redirected-From: alice@x.org\r\n\r\n", True),
+        ("redirect", "alice@x.org", b"X-Sieve-Redirected-From: bob@x.org\r\n\r\n", False),
         ("redirect", "", b"From: bob@x.org\r\n\r\n", False),
         ("notify", "alice@x.org", b"From: bob@x.org\r\n\r\n", False),
         ("notify", "", b"From: alice@x.org,\r\n bob@x.org\r\n\r\n", False),
@@ -441,6 +443,7 @@ async def test_a_restricted_caller_sends_only_as_its_account(
     site.start_gateway().sender_check.find_senders = find_senders
     await wait_until(site.is_empty)
     assert site.relay.messages == ([content] if is_sent else [])
+    assert not any("bob@x.org" in each for each in site.relay.commands)
 
 
 async def test_a_restricted_gateway_sends_its_own_redirects(site: Site) -> None:
