@@ -123,14 +123,9 @@ class LogSurvey:
 
     def _infer_loss(self, previous: str, name: str, group: int, span: LogSpan) -> str:
         """Return the loss that a gap before a span would prove, although no name shows one."""
-        listed_ms = parse_segment_time_ms(previous) if previous else 0
-        if listed_ms < self._pruned_ms:
-            return ""
-        if (link := parse_link(name)) is not None:
-            return describe_missing_before(name) if link.is_continuous else ""
-        # After a compaction or a forced recovery, earlier releases continued from a new backup.
-        is_restart = (group, span.after_index) in self._backup_indexes and not parse_link(previous)
-        return "" if is_restart else describe_missing_before(name)
+        ends_at_backup = (group, span.after_index) in self._backup_indexes
+        is_loss = is_gap_a_loss(previous, name, self._pruned_ms, ends_at_backup=ends_at_backup)
+        return describe_missing_before(name) if is_loss else ""
 
     def _add(self, group: int, span: LogSpan, *, is_joined: bool) -> None:
         spans = self.spans[group]
@@ -142,6 +137,21 @@ class LogSurvey:
                     last.until_ms = span.until_ms or last.until_ms
                 return
         spans.append(span)
+
+
+def is_gap_a_loss(previous: str, name: str, pruned_ms: int, *, ends_at_backup: bool) -> bool:
+    """Return whether a gap in a shard's log between two segments proves that a segment is lost.
+
+    `previous` is empty at the start of the archive.
+    """
+    listed_ms = parse_segment_time_ms(previous) if previous else 0
+    if listed_ms < pruned_ms:
+        return False
+    if (link := parse_link(name)) is not None:
+        return link.is_continuous
+    # After a compaction or a forced recovery, earlier releases continued from a new backup.
+    is_restart = ends_at_backup and not parse_link(previous)
+    return not is_restart
 
 
 def _to_span(shard: pb.ShardLog) -> LogSpan:

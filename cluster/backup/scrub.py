@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from mailraft.cluster.backup.format.archive import (
     ArchivePosition,
@@ -33,6 +33,7 @@ from mailraft.cluster.backup.format.manifest import (
 )
 from mailraft.cluster.backup.format.segment_name import describe_missing_predecessor, parse_link
 from mailraft.cluster.backup.format.store import BackupStore, NotStoredError, StoreBusyError
+from mailraft.cluster.backup.log_survey import is_gap_a_loss
 from mailraft.internal.v1 import backup_service_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -51,6 +52,14 @@ class LogHole:
     starts: dict[int, ArchivePosition]  # Where each shard's log stops.
     ends: dict[int, pb.ShardLog]  # Where it resumes. These have no entries.
     lost: tuple[str, ...]  # The damaged segments, and the name pattern of a missing one.
+    has_unnamed_loss: bool = False  # Only the absent entries show that a segment is missing.
+
+    @property
+    def losses(self) -> tuple[str, ...]:
+        """The lost segments as they are reported to the operator."""
+        if self.has_unnamed_loss:
+            return (f"a log segment before {self.after_name}",)
+        return self.lost
 
     @property
     def groups(self) -> set[int]:
@@ -161,7 +170,7 @@ class StoreScrubber:
         return name in self._segment_sizes and name not in self._damaged
 
     def list_lost_files(self) -> list[str]:
-        segments = (name for hole in self.holes.values() for name in hole.lost)
+        segments = (name for hole in self.holes.values() for name in hole.losses)
         return sorted({*self._damaged, *self._lost_manifests, *segments})
 
     def find_damaged_groups(self, groups: Iterable[int]) -> set[int]:
@@ -169,7 +178,10 @@ class StoreScrubber:
         if self._lost_manifests:
             return set(groups)
         in_log = {
-            group for hole in self.holes.values() if hole.lost for group in hole.groups or hole.ends
+            group
+            for hole in self.holes.values()
+            if hole.losses
+            for group in hole.groups or hole.ends
         }
         return in_log | self._find_groups_with_lost_chunks(self.manifests)
 
@@ -280,7 +292,7 @@ class StoreScrubber:
         if link is not None and describe_missing_predecessor(name, listed_ms):
             lost.append(f"{format_log_prefix(self._cluster_id)}{link.previous_ms:015}-*")
         before_name = ""
-        starts = collect_positions(self.manifests[-1]) if self.manifests else {}
+        starts = self._find_base_positions(segment)
         for earlier in reversed(range(number)):
             candidate = self._segments[earlier]
             before = None if candidate in self._damaged else self._read_segment(candidate)
@@ -301,7 +313,42 @@ class StoreScrubber:
                 first = ArchivePosition(each.origin.split_index + 1, 0, each.configuration_version)
                 starts.setdefault(each.group, first)
             ends[each.group] = end
-        return LogHole(before_name, name, starts, ends, tuple(lost))
+        hole = LogHole(before_name, name, starts, ends, tuple(lost))
+        return replace(hole, has_unnamed_loss=not lost and self._proves_loss(hole))
+
+    def _find_base_positions(self, segment: pb.LogSegment) -> dict[int, ArchivePosition]:
+        """Return the backup positions that a segment continues if it is the first one.
+
+        A backup that was taken after the start of the segment must not hide a hole before it.
+        """
+        starts: dict[int, ArchivePosition] = {}
+        for positions in map(collect_positions, self.manifests):
+            for shard in segment.shards:
+                position = positions.get(shard.group)
+                if position is None:
+                    continue
+                is_earlier = position.index <= shard.last_index - len(shard.entries)
+                if is_earlier or shard.group not in starts:
+                    starts[shard.group] = position
+        return starts
+
+    def _proves_loss(self, hole: LogHole) -> bool:
+        """Return whether `backup verify` attributes a hole to a missing segment."""
+        backups = [collect_positions(each) for each in self.manifests]
+        for group in hole.groups:
+            end = get_position(hole.ends[group])
+            positions = [each[group] for each in backups if group in each]
+            is_before_all_backups = all(
+                group in each and not is_before(each[group], end) for each in backups
+            )
+            if is_before_all_backups:
+                continue  # No restore needs these entries.
+            ends_at_backup = any(each.index == end.index for each in positions)
+            if is_gap_a_loss(
+                hole.before_name, hole.after_name, self._pruned_ms, ends_at_backup=ends_at_backup
+            ):
+                return True
+        return False
 
     def _read_segment(self, name: str) -> pb.LogSegment | None:
         self._read_bytes += max(FILE_BYTES_MIN, self._segment_sizes[name])

@@ -227,6 +227,28 @@ async def test_a_backup_follows_a_segment_that_cannot_be_rewritten(site: Site, h
     assert (shard.gaps, shard.is_damaged) == (0, False)
 
 
+@pytest.mark.parametrize("kept", [0, 2])
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_a_backup_does_not_hide_the_loss_of_the_last_segments(
+    site: Site, kept: int, is_compacted: bool
+) -> None:
+    """No later segment names those that were lost while the service was stopped."""
+    await site.start(2)
+    site.store.delete(*list_segment_names(site.store, CLUSTER)[kept:])
+    if is_compacted:
+        site.compact()
+    service = await site.start(1)
+    await site.back_up()
+    await site.scrub()
+    assert bool(verify(site.store, CLUSTER).problems) == is_compacted
+    status = service.build_status()
+    assert status.shards[0].is_damaged == is_compacted
+    assert status.damaged_files == int(is_compacted)
+    prune(site.store, CLUSTER, 1)
+    await site.scrub()
+    assert not service.build_status().shards[0].is_damaged
+
+
 @each_damage
 async def test_the_service_repairs_chunks_and_manifests(site: Site, how: str) -> None:
     """Afterwards, the whole store is intact."""
