@@ -11,6 +11,7 @@ The reads block on the disk, so call this module from a worker thread.
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import time
@@ -76,6 +77,8 @@ class FileCheck:
         except FileNotFoundError:
             return
         except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+                raise  # A lack of resources says nothing about the file.
             self.problem = f"cannot be read: {error.strerror}"
 
     def _check(self, file: int) -> Iterator[int]:
@@ -159,7 +162,9 @@ def list_files(directory: Path) -> list[Path]:
 
 def _has_footer(name: str, file: int, size_bytes: int) -> bool:
     if name.endswith(".sst"):
-        return os.pread(file, len(_TABLE_MAGIC), size_bytes - len(_TABLE_MAGIC)) == _TABLE_MAGIC
+        # The output of a slow compaction can stay empty for many seconds.
+        offset = max(0, size_bytes - len(_TABLE_MAGIC))
+        return os.pread(file, len(_TABLE_MAGIC), offset) == _TABLE_MAGIC
     if name.endswith(".blob"):
         offset = max(0, size_bytes - blob_records.FOOTER_BYTES)
         return os.pread(file, len(_BLOB_MAGIC), offset) == _BLOB_MAGIC

@@ -230,3 +230,12 @@ def test_flips_in_files_that_startup_reads_are_detected(
         flip_bit(target, byte, bit)
         with pytest.raises((CorruptionError, LostWritesError)):
             NodeStore.open(copy, cluster_id="c1", node=1)
+
+
+@pytest.mark.parametrize("name", ["000001.sst", "000001.blob"])
+def test_the_empty_output_of_a_slow_compaction_is_no_damage(tmp_path, name):
+    """The node would otherwise quarantine a healthy store."""
+    (tmp_path / name).touch()
+    unfinished = FileCheck(tmp_path / name, None, settled_s=0)
+    assert list(unfinished.steps()) == []
+    assert not unfinished.problem
