@@ -99,7 +99,7 @@ SETTINGS = (
     ),
     ClusterSetting(
         "purge_when_full",
-        "whether a full disk applies a shorter undelete window to earlier deletions",
+        "whether a full disk purges expunged mail early",
         _format_flag,
         _parse_flag,
     ),

@@ -16,7 +16,7 @@ from three_nodes import run_three_nodes
 
 @pytest.mark.slow
 async def test_a_backup_starts_while_the_first_node_is_down(tmp_path: Path) -> None:
-    """A command uses the first node that accepts connections, and keeps the others as fallbacks."""
+    """A command uses the first node that responds, and tries the one that did not last."""
     async with run_three_nodes(tmp_path) as nodes:
         first, second, third = (each.address for each in nodes.map.nodes)
         servers = f"{first},{second}, {third}"
@@ -27,7 +27,7 @@ async def test_a_backup_starts_while_the_first_node_is_down(tmp_path: Path) -> N
         )
         assert result.exit_code == 0, result.output
         connection = resolve_connection(servers, None, True, "admin")
-        assert (connection.target, connection.fallbacks) == (second, (first, third))
+        assert (connection.target, connection.fallbacks) == (second, (third, first))
 
 
 @pytest.mark.parametrize(
