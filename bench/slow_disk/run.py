@@ -34,7 +34,7 @@ QUICK_MESSAGES = 200
 STORED_BYTES = 40_000_000  # This exceeds a node's blob cache.
 DELIVERIES_PER_S = 25
 WARM_UP_S = 3.0
-BASELINE_S = 6.0
+BASELINE_S = 20.0  # The 90th percentile of a shorter time varies too much.
 # A delivery counts only if the nodes read their files before this many more have started. The
 # startup of a command and its waits would otherwise lower the percentile.
 ACTIVITY_WINDOW = 10
