@@ -1,0 +1,1 @@
+"""The domains of a cluster, and the policy by which their addresses are interpreted."""
