@@ -74,6 +74,24 @@ def ascii_domain(domain: str) -> str:
         return domain.lower()
 
 
+def unicode_domain(domain: str) -> str:
+    """Return the domain with its A-labels converted to U-labels (RFC 5890), if they are valid."""
+    if "xn--" not in domain.lower() or len(domain) > DOMAIN_MAX_LENGTH:
+        return domain
+    try:
+        decoded = idna.decode(domain)
+    except UnicodeError:
+        return domain
+    # People copy what they see, so the result must name the same domain.
+    return decoded if ascii_domain(decoded) == ascii_domain(domain) else domain
+
+
+def display_name(name: str) -> str:
+    """Return an address, or the name of an account, alias or group, with its domain in Unicode."""
+    local_part, at, domain = name.rpartition("@")
+    return f"{local_part}@{unicode_domain(domain)}" if at else name
+
+
 def is_valid_domain(domain: str) -> bool:
     """Return whether the text is an ASCII or international domain name, or an address literal."""
     return len(domain) <= DOMAIN_MAX_LENGTH and bool(_ASCII_DOMAIN.fullmatch(ascii_domain(domain)))
