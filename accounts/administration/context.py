@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Self
@@ -11,12 +11,12 @@ from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDe
 from mailraft.accounts.addresses.directory import RecipientLookup
 from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.administration.authority import AdminAuthority
-from mailraft.accounts.administration.errors import NotPermittedError, StateConflictError
+from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
+from mailraft.accounts.administration.errors import AdministrationError, NotPermittedError, StateConflictError
 from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares.policy import SharingPolicy
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import limits
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold, is_valid_domain
@@ -30,6 +30,9 @@ class AdminContext:
     `user` is the account with which the caller has logged in. The accounts of admins and of the
     gateways' `master_users` can be changed only with `manages_admins`, because their control would
     give any other caller more authority. `look_up` asks the login back ends about an address.
+
+    An operator calls with a certificate of the cluster, as the CLI does, and could make any change
+    through the gRPC API. `warn` tells the operator about a value that other callers may not use.
     """
 
     client: AsyncClient
@@ -42,6 +45,34 @@ class AdminContext:
     master_users: Sequence[str] = ()
     look_up: RecipientLookup | None = None
     pinned_id: str = ""
+    is_operator: bool = False
+    warn: Callable[[str], None] = lambda _: None
+
+    @classmethod
+    def for_operator(
+        cls,
+        client: AsyncClient,
+        *,
+        policy: SharingPolicy | None = None,
+        delimiter: RecipientDelimiter = DEFAULT_DELIMITER,
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> Self:
+        """Return the context of an operator, who has global authority."""
+        return cls(
+            client,
+            GLOBAL_AUTHORITY,
+            policy=policy or SharingPolicy(),
+            delimiter=delimiter,
+            manages_admins=True,
+            is_operator=True,
+            warn=warn,
+        )
+
+    def refuse_or_warn(self, error: AdministrationError) -> None:
+        """Raise the error, or only warn an operator, whose scripts may rely on the value."""
+        if not self.is_operator:
+            raise error
+        self.warn(error.message)
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
         """Return a context in which any other account with this id counts as missing."""
@@ -61,7 +92,7 @@ class AdminContext:
 
     def can_see(self, name: str) -> bool:
         """Return whether the caller may know about an account or alias with this name."""
-        return (
+        return self.is_operator or (
             is_storable(name, limits.ACCOUNT_ID_MAX_BYTES)
             and self.authority.covers(name)
             and not is_hidden(fold(name))
@@ -78,7 +109,10 @@ class AdminContext:
         """Return the account with this id in any spelling, without following aliases.
 
         Raises the same AccountNotFoundError for a missing account and for that of another domain.
+        An operator must give the exact id, because the ids of a service can differ only in case.
         """
+        if self.is_operator:
+            return await self.client.get_account(name, consistency=Consistency.LINEARIZABLE)
         account = None
         if allow_own and self.user is not None and name == self.user.account_id:
             account = await read_account(self.bind_client(self.user), name)
@@ -118,6 +152,8 @@ class AdminContext:
     async def find_changeable_account(self, name: str, *, allow_own: bool = False) -> Account:
         """Return an account like `find_account`, if the caller may change it now."""
         account = await self.find_account(name, allow_own=allow_own)
+        if self.is_operator:  # An operator must be able to repair an interrupted rename.
+            return account
         is_own = allow_own and self.user is not None and name == self.user.account_id
         if not is_own:
             self.check_not_master_user(account.account_id)

@@ -1,0 +1,27 @@
+"""Gives a command the context with which it calls mailraft.accounts.administration."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mailraft.accounts.addresses.delimiter import get_delimiter
+from mailraft.cluster.cli.output import print_warnings
+from mailraft.cluster.cli.session import CommandSession
+
+if TYPE_CHECKING:
+    from mailraft.accounts.administration.context import AdminContext
+    from mailraft.accounts.shares.policy import SharingPolicy
+
+
+async def load_admin_context(
+    session: CommandSession, policy: SharingPolicy | None = None
+) -> AdminContext:
+    """Return the operator's context, which prints its warnings to standard error."""
+    from mailraft.accounts.administration.context import AdminContext
+
+    return AdminContext.for_operator(
+        session.client,
+        policy=policy,
+        delimiter=get_delimiter(),
+        warn=lambda warning: print_warnings([warning]),
+    )
