@@ -1,12 +1,15 @@
-"""Runs Debian 12 machines under systemd-nspawn, on a private network without a route to any other.
+"""Runs Debian machines under systemd-nspawn, on a private network without a route to any other.
 
-The machines are overlays of one root file system, which has systemd, SSH and curl, but neither
-Python nor Postfix. Its APT cache and a directory of wheels replace the package mirrors.
+The machines are overlays of a root file system, which has systemd, SSH and curl, but neither
+Python nor Postfix. Its APT cache and a directory of wheels replace the package mirrors. The
+root file systems are kept in `build`, or in the directory that DEBIAN_ROOTS names.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -15,6 +18,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
@@ -31,6 +35,26 @@ WHEELS = "/var/cache/wheels"
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 BOOT_DEADLINE_S = 180
 COMMAND_DEADLINE_S = 1200
+_APT_SETTINGS = """\
+// A mirror or snapshot may serve Release files whose validity period has ended.
+Acquire::Check-Valid-Until "false";
+// The machines cannot download the package lists of the next release again.
+APT::Get::List-Cleanup "false";
+Acquire::Retries "0";
+"""
+
+
+@dataclass(frozen=True)
+class Release:
+    """A release of Debian, with the version of its Python."""
+
+    number: int
+    codename: str
+    python: str
+
+
+DEBIAN_12 = Release(12, "bookworm", "3.11")
+DEBIAN_13 = Release(13, "trixie", "3.13")
 
 
 def find_missing_requirement() -> str:
@@ -53,31 +77,65 @@ def wait_until(condition: Callable[[], object], what: str, deadline_s: float = 1
         time.sleep(1)
 
 
-def build_root(root: Path) -> None:
-    """Create the root file system, or bring the wheels of an existing one up to date."""
-    complete = root / "etc/pip.conf"
-    if not complete.exists():
-        shutil.rmtree(root, ignore_errors=True)
-        root.parent.mkdir(parents=True, exist_ok=True)
-        _run("debootstrap", "--variant=minbase", f"--include={BASE_PACKAGES}", "bookworm", root)
-        # A mirror or snapshot may serve Release files whose validity period has ended.
-        (root / "etc/apt/apt.conf.d/90trial").write_text('Acquire::Check-Valid-Until "false";\n')
-        _run("chroot", root, "apt-get", "update")
-        _run("chroot", root, "apt-get", "install", "--yes", "--download-only", *CACHED_PACKAGES)
-        for name in ("resolv.conf", "machine-id"):
-            (root / "etc" / name).write_text("")
-        complete.write_text(f"[global]\nno-index = true\nfind-links = {WHEELS}\n")
-    lock, pyproject = lock_entries.LOCK.read_text(), lock_entries.PYPROJECT.read_text()
+def build_root(release: Release) -> Path:
+    """Return the root file system of a release, which is built or updated first if necessary.
+
+    Other checkouts may share it, so change only an overlay or a copy.
+    """
+    cache = Path(os.environ.get("DEBIAN_ROOTS") or lock_entries.ROOT / "build").resolve()
+    cache.mkdir(parents=True, exist_ok=True)
+    root = cache / f"debian-{release.number}"
+    with root.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (root / "etc/pip.conf").exists():
+            shutil.rmtree(root, ignore_errors=True)
+            packages = f"--include={BASE_PACKAGES}"
+            _run("debootstrap", "--variant=minbase", packages, release.codename, root)
+            _prepare_offline_use(root, release)
+        _download_wheels(root)
+    return root
+
+
+def _prepare_offline_use(root: Path, release: Release) -> None:
+    (root / "etc/apt/apt.conf.d/90trial").write_text(_APT_SETTINGS)
+    _run("chroot", root, "apt-get", "update")
+    _run("chroot", root, "apt-get", "install", "--yes", "--download-only", *CACHED_PACKAGES)
+    if release == DEBIAN_12:
+        _download_upgrade(root, DEBIAN_12, DEBIAN_13)
+    for name in ("resolv.conf", "machine-id"):
+        (root / "etc" / name).write_text("")
+    (root / "etc/pip.conf").write_text(f"[global]\nno-index = true\nfind-links = {WHEELS}\n")
+
+
+def _download_upgrade(root: Path, old: Release, new: Release) -> None:
+    """Cache the package lists of the next release, and its version of each cached package."""
+    sources = root / "etc/apt/sources.list"
+    original = sources.read_text()
+    cached = {each.name.split("_")[0] for each in root.glob("var/cache/apt/archives/*.deb")}
+    sources.write_text(original.replace(old.codename, new.codename))
+    _run("chroot", root, "apt-get", "update")
+    index = subprocess.check_output(["chroot", root, "apt-cache", "dumpavail"], text=True)
+    names = sorted(cached.intersection(re.findall(r"(?m)^Package: (.+)", index)))
+    _run("chroot", root, "apt-get", "full-upgrade", "--yes", "--download-only", *names)
+    sources.write_text(original)
+
+
+def _download_wheels(root: Path) -> None:
+    lock = lock_entries.LOCK.read_text()
+    pyproject = lock_entries.PYPROJECT.read_text()
     names = lock_entries.find_required(lock, pyproject, sorted(STANDARD_EXTRAS))
     entries = lock_entries.select_entries(lock, [*names, "setuptools", "wheel"])
     wheels = root / WHEELS.lstrip("/")
-    downloaded, wanted = wheels / "downloaded.txt", wheels / "wanted.txt"
-    if not downloaded.exists() or downloaded.read_text() != entries:
-        wheels.mkdir(exist_ok=True)
-        wanted.write_text(entries)
-        pip = (sys.executable, "-m", "pip", "download", "--no-deps", "--dest", wheels)
-        _run(*pip, "--python-version", "3.11", "--requirement", wanted)
-        wanted.rename(downloaded)
+    downloaded = wheels / "downloaded.txt"
+    if downloaded.exists() and downloaded.read_text() == entries:
+        return
+    wheels.mkdir(exist_ok=True)
+    wanted = wheels / "wanted.txt"
+    wanted.write_text(entries)
+    pip = (sys.executable, "-m", "pip", "download", "--no-deps", "--dest", wheels)
+    for release in (DEBIAN_12, DEBIAN_13):
+        _run(*pip, "--python-version", release.python, "--requirement", wanted)
+    wanted.rename(downloaded)
 
 
 class Machine:

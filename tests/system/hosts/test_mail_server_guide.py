@@ -2,7 +2,7 @@
 
 The tests are the stages of one trial, and each continues from the state that the previous one left.
 
-`make hosts` runs the commands of the guide on Debian 12 containers, each with its own network
+`make hosts` runs the commands of the guide on Debian 13 containers, each with its own network
 namespace and systemd (systemd-nspawn). It also kills a host, interrupts an installation, and
 installs on all hosts at once. The test uses a self-issued TLS certificate, `/etc/hosts` instead of
 the DNS, and local copies of the Debian and PyPI packages. It calls the certbot hook, but not
@@ -158,13 +158,13 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     """Yield machines that have what the guide requires, and nothing of mailraft."""
     if reason := debian_hosts.find_missing_requirement():
         pytest.skip(reason)
-    base, directory = ROOT / "build/debian-root", tmp_path_factory.mktemp("machines")
-    debian_hosts.build_root(base.resolve())
+    base = debian_hosts.build_root(debian_hosts.DEBIAN_13)
+    directory = tmp_path_factory.mktemp("machines")
     certificate, key = _issue_certificate(directory)
     subprocess.run(["ssh-keygen", "-q", "-N", "", "-f", directory / "ssh"], check=True)
     names = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in ADDRESSES.items())]
     names += [f"{ADDRESSES[each]} mail.example.org" for each in FIRST_HOSTS]
-    with debian_hosts.create_machines(base.resolve(), directory, ADDRESSES) as machines:
+    with debian_hosts.create_machines(base, directory, ADDRESSES) as machines:
         for name, machine in machines.items():
             machine.write("/etc/hostname", f"{name}\n")
             machine.write("/etc/hosts", "\n".join([*names, ""]))
@@ -415,7 +415,7 @@ def test_fourth_host(site: Site) -> None:
     """A host that the guide adds receives replicas and serves mail, even after a crash."""
     host = site["mail4"]
     site.change("--host mail4=10.0.0.4", "mail4")
-    _leave_half_installed(host, "libpython3.11-minimal")
+    _leave_half_installed(host, "libpython3.13-minimal")
     host.run("systemd-run --working-directory=$HOME sh mail4.bundle")
     wait_until(lambda: "unpacked postfix" in host.run("cat /var/log/dpkg.log"), "Postfix", 600)
     host.kill()
