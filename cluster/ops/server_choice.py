@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
@@ -39,14 +40,17 @@ def find_responding_address(addresses: list[str], credentials: AnyCredentials) -
 
 
 def _find_address(addresses: list[str], passes: Callable[[str], bool]) -> str | None:
-    """Return the first address to pass a test. The others start if the first one is slow."""
+    """Return the first address that passes a test, or the fastest once the head start is over."""
     pool = ThreadPoolExecutor(PARALLEL_CONNECTIONS)
     try:
-        first = pool.submit(passes, addresses[0])
-        with suppress(TimeoutError):
-            if first.result(HEAD_START_S):
-                return addresses[0]
-        tests = {first: addresses[0]} | {pool.submit(passes, each): each for each in addresses[1:]}
+        tests = {}
+        deadline_s = time.monotonic() + HEAD_START_S
+        for address in addresses:
+            test = pool.submit(passes, address)
+            tests[test] = address
+            with suppress(TimeoutError):
+                if test.result(max(0, deadline_s - time.monotonic())):
+                    return address
         return next((tests[each] for each in as_completed(tests) if each.result()), None)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)

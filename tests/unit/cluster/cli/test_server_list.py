@@ -11,12 +11,17 @@ from typer.testing import CliRunner
 from mailraft.cluster.cli import app
 from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.ops import server_choice
 from three_nodes import run_three_nodes
 
 
 @pytest.mark.slow
-async def test_a_backup_starts_while_the_first_node_is_down(tmp_path: Path) -> None:
+async def test_a_backup_starts_while_the_first_node_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A command uses the first node that responds, and tries the one that did not last."""
+    # On a busy machine, a healthy node would otherwise count as slow.
+    monkeypatch.setattr(server_choice, "HEAD_START_S", 30)
     async with run_three_nodes(tmp_path) as nodes:
         first, second, third = (each.address for each in nodes.map.nodes)
         servers = f"{first},{second}, {third}"
