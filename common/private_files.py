@@ -9,6 +9,8 @@ import secrets
 import stat
 from pathlib import Path
 
+from mailraft.common import file_status
+
 
 def opener(path: str, flags: int) -> int:
     """Open a file as the `opener` of open(), creating it with mode 0600.
@@ -20,7 +22,9 @@ def opener(path: str, flags: int) -> int:
 
 def make_directory(path: Path) -> None:
     """Create the directory and any missing parents durably, with mode 0700."""
-    missing = list(itertools.takewhile(lambda each: not each.is_dir(), (path, *path.parents)))
+    missing = list(
+        itertools.takewhile(lambda each: not file_status.is_directory(each), (path, *path.parents))
+    )
     for each in reversed(missing):
         each.mkdir(mode=0o700, exist_ok=True)
         sync_directory(each.parent)
@@ -70,7 +74,7 @@ def sync_directory(directory: Path) -> None:
 def save_numbered_copy(path: Path) -> Path:
     """Copy a file to NAME.~N~, as `cp --backup=numbered` does, and return the copy's path."""
     candidates = (Path(f"{path}.~{number}~") for number in itertools.count(1))
-    copy = next(each for each in candidates if not each.exists())
+    copy = next(each for each in candidates if not file_status.exists(each))
     replace(copy, path.read_bytes())
     return copy
 
@@ -78,9 +82,11 @@ def save_numbered_copy(path: Path) -> Path:
 def check_writable(directory: Path, *, create: bool = False) -> None:
     """Raise OSError unless files can be created in a directory. With `create`, it may be absent."""
     if create:
-        directory = next(each for each in (directory, *directory.parents) if each.exists())
-    if not directory.is_dir():
-        code = errno.ENOTDIR if directory.exists() else errno.ENOENT
+        directory = next(
+            each for each in (directory, *directory.parents) if file_status.exists(each)
+        )
+    if not file_status.is_directory(directory):
+        code = errno.ENOTDIR if file_status.exists(directory) else errno.ENOENT
     elif not os.access(directory, os.W_OK | os.X_OK):
         code = errno.EACCES
     else:

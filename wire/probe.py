@@ -9,6 +9,7 @@ from __future__ import annotations
 import socket
 import ssl
 
+from mailraft.common.tls_client import create_client_context
 from mailraft.wire import errors
 from mailraft.wire.credentials import TARGET_NAME, AnyCredentials, Credentials
 
@@ -74,12 +75,11 @@ def _create_tls_context(credentials: Credentials) -> ssl.SSLContext:
     for path in credentials.paths():
         path.read_bytes()  # Unlike the error of the ssl module, this error names the file.
     try:
-        context = ssl.create_default_context(cafile=authority)
+        context = create_client_context(authority)
         context.load_cert_chain(certificate, key)
     except ssl.SSLError as error:
         reason = f"cannot load {certificate}, its key or {authority}: {error.reason or error}"
         raise errors.FailedPreconditionError(reason) from None
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # gRPC uses the same flag.
     context.set_alpn_protocols(["h2"])
     return context
 

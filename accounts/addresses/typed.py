@@ -17,7 +17,7 @@ _PADDING: Final = " \t\xa0\u3000\u200b\u200e\u200f\u202a\u202b\u202c\u202d\u2066
 _NAME_AND_ADDRESS: Final = re.compile(r'(?:"[^"\r\n]*"|[^"<>@\r\n])*<([^<>]+)>')
 _REPEATED_ADDRESS: Final = re.compile(r"([^\s<>]+) *<(?:mailto:)?\1>")
 _ADDRESS_AND_COMMENT: Final = re.compile(r"([^\s()]+) +\([^()@\r\n]*\)")
-_QUOTED_ADDRESS: Final = re.compile("[\"'\u2018\u201c\u201e]([^\"@]+@[^\"@]+)[\"'\u2019\u201c\u201d]")
+_QUOTED_ADDRESS: Final = re.compile('["\'\u2018\u201c\u201e]([^"@]+@[^"@]+)["\'\u2019\u201c\u201d]')
 _LIST_ITEM: Final = re.compile(r'(?:"[^"\r\n]{0,255}"|[^\r\n,;])+')
 _PLAIN_ADDRESS: Final = re.compile(r'[^"<>()@]+@[^"<>()@]+')
 

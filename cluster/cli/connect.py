@@ -16,6 +16,7 @@ from mailraft.cluster.control.topology.addresses import is_loopback, split_addre
 from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError, UnreachableError
 from mailraft.cluster.local import runfile
 from mailraft.cluster.setup.directory import CLUSTER_VARIABLE, SetupDirectory, find_default
+from mailraft.common import file_status
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 if TYPE_CHECKING:
@@ -122,7 +123,7 @@ def resolve_connection(
     if directory.suffix == ".pem":  # An explicit certificate overrides the default for the role.
         directory, name = directory.parent, directory.stem
     for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
-        if not (directory / file).is_file():
+        if not file_status.is_file(directory / file):
             raise CertificateError(
                 f"{directory / file} does not exist",
                 "specify a certificate with --certs FOLDER/NAME.pem, or create one: "

@@ -10,6 +10,7 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.local import runfile
 from mailraft.cluster.ops.certs import web_key
 from mailraft.cluster.setup.directory import SetupDirectory
+from mailraft.common import file_status
 
 if TYPE_CHECKING:
     from mailraft.cluster.process.settings import WebSettings
@@ -34,7 +35,7 @@ def find_web_url(connection: ClusterConnection) -> str:
     if (local := load_local_settings(connection)) is not None:
         return local.url
     directory = _find_cluster_directory(connection)
-    if directory is None or not (path := SetupDirectory(directory).description).exists():
+    if directory is None or not file_status.exists(path := SetupDirectory(directory).description):
         return ""
     from mailraft.cluster.setup import web_process
     from mailraft.cluster.setup.description_file import DescriptionChanges, DescriptionFile
@@ -47,7 +48,7 @@ def load_local_settings(connection: ClusterConnection) -> WebSettings | None:
     directory = _find_cluster_directory(connection)
     if (
         directory is None
-        or not (path := directory / "web/web.toml").exists()
+        or not file_status.exists(path := directory / "web/web.toml")
         or runfile.read(directory) is None
     ):
         return None

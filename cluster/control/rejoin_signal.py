@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 
 FILE_NAME = "rejoin.signal"
 
@@ -16,7 +16,7 @@ def create(directory: Path) -> None:
 
 def is_set(directory: Path) -> bool:
     """Return whether a data directory has the file."""
-    return (directory / FILE_NAME).exists()
+    return file_status.exists(directory / FILE_NAME)
 
 
 def clear(directory: Path) -> None:

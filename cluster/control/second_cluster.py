@@ -14,7 +14,7 @@ from pathlib import Path
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import SecondClusterError
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.node.common.background import BackgroundTask, OnFailure
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.consensus.forcing import count_forced_recoveries
@@ -69,7 +69,7 @@ class SecondClusterGuard:
 
 def refuse_if_marked(directory: Path) -> None:
     """Raise SecondClusterError if a data directory has served beside its real cluster."""
-    if (directory / MARKER_FILE).exists():
+    if file_status.exists(directory / MARKER_FILE):
         raise SecondClusterError(
             f"{directory} was empty or outdated, and has served as a second cluster beside the "
             "real one. It may contain mail that the real cluster lacks",

@@ -17,6 +17,7 @@ from mailraft.cluster.control import rejoin_signal, second_cluster
 from mailraft.cluster.control.map_follower import MapFollower
 from mailraft.cluster.control.topology.maps import ClusterMaps
 from mailraft.cluster.errors import NotReadyError, SecondClusterError
+from mailraft.common import file_status
 from mailraft.node.common.interfaces import META_GROUP, GroupId, get_node_number
 from mailraft.node.engine.store import DATABASE_DIRECTORY
 from mailraft.node.peers.unknown_callers import listen_for_callers
@@ -38,7 +39,7 @@ async def find_cluster(
     """Install the newest map of the other nodes. Raises ClusterError if the node must not start."""
     directory = options.data_dir
     second_cluster.refuse_if_marked(directory)
-    is_empty = not (directory / DATABASE_DIRECTORY).exists()
+    is_empty = not file_status.exists(directory / DATABASE_DIRECTORY)
     first_epoch = maps.epoch
     has_contact = await follower.catch_up()
     is_outdated = is_empty or not maps.has_saved_copy or rejoin_signal.is_set(directory)

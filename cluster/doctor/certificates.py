@@ -17,6 +17,7 @@ from mailraft.cluster.process.preflight.certificates import MAIL_RENEWAL_HINT
 from mailraft.cluster.process.process_metrics import read_expiry_times_s
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
+from mailraft.common.tls_client import create_client_context
 from mailraft.gateway.common.tls import ServerCertificate
 from mailraft.wire.credentials import Credentials
 
@@ -117,7 +118,7 @@ def _verify_chain(certificate: ServerCertificate) -> str:
 
     A handshake in memory applies the same rules as a client does, and needs no running gateway.
     """
-    client_context = ssl.create_default_context()
+    client_context = create_client_context()
     client_context.check_hostname = False
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = client_context.wrap_bio(to_client, to_server)

@@ -8,6 +8,7 @@ from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.programs import find_program, run_program
 from mailraft.cluster.errors import ExitCode
+from mailraft.common import file_status
 
 _PROPERTIES = "LoadState,ActiveState,SubState,UnitFileState,ExecMainStatus,NeedDaemonReload"
 
@@ -20,7 +21,7 @@ def check_units(host: DiagnosedHost) -> Iterator[Finding]:
         yield Finding.skipped("systemd", "this host does not run systemd")
         return
     units = [file.unit for file in host.files]
-    if (host.directory / "backup.env").exists():
+    if file_status.exists(host.directory / "backup.env"):
         units.append("mailraft-backup")
     for unit in units:
         lines = run_program("systemctl", "show", f"--property={_PROPERTIES}", unit).stdout

@@ -14,6 +14,7 @@ from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.doctor.ports import CONNECT_TIMEOUT_S, to_local_address
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
+from mailraft.common import file_status
 
 # If one of these differs, the pages and the gateway disagree about a user or the user's rights.
 _SHARED_SETTINGS = (
@@ -29,7 +30,7 @@ def check_web(host: DiagnosedHost) -> Iterator[Finding]:
     for web in host.select(WebSettings):
         yield _check_login_page(web)
         key = web.settings.web_key_file
-        if key.exists() and key.stat().st_mode & stat.S_IRWXO:
+        if file_status.exists(key) and key.stat().st_mode & stat.S_IRWXO:
             message = f"the mode of {key} gives every user access"
             yield Finding.warning(web.name, message, f"run `chmod o= {key}`")
         for gateway in host.select(GatewaySettings)[:1]:

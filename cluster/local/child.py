@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from mailraft.cluster.errors import NotReadyError
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 
 # A log that is larger than this is rotated when its process starts.
 LOG_MAX_BYTES = 16 * 1024 * 1024
@@ -60,7 +60,7 @@ class ChildProcess:
         """Start or restart the process, without waiting for it to become ready."""
         assert not self.running, f"{self.name} is already running"
         self._release()
-        if self.log_path.exists() and self.log_path.stat().st_size > LOG_MAX_BYTES:
+        if file_status.exists(self.log_path) and self.log_path.stat().st_size > LOG_MAX_BYTES:
             self.log_path.replace(self.log_path.with_name(self.log_path.name + ".1"))
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)

@@ -43,7 +43,7 @@ from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.log_level import LogLevel
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2
 from mailraft.web.endpoints import MailProtocol
@@ -243,7 +243,7 @@ class LocalCluster:
         self.cold_settings = cold_storage.prepare_settings(
             self.folder, self.options.cold_url, self.options.cold_key_file
         )
-        is_new = not (self.folder / "map.json").exists()
+        is_new = not file_status.exists(self.folder / "map.json")
         router_port = self._prepare_map()
         self.router_address = f"{ports.LOOPBACK}:{router_port}"
         if not self.options.insecure:
@@ -452,7 +452,7 @@ class LocalCluster:
         Starting a node without it would create an empty store although its data may exist
         elsewhere.
         """
-        return self.data_folder(node).is_dir()
+        return file_status.is_directory(self.data_folder(node))
 
     def _take_lock(self) -> None:
         lock = os.open(self.folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
@@ -497,7 +497,7 @@ class LocalCluster:
                 f"port {options.port} is in use",
                 "choose another port, or omit --port to use a free one",
             )
-        if path.exists():
+        if file_status.exists(path):
             self.map = self._load_newest_map(path)
             self._check_shape()
             if not any(map(self._has_data_directory, self.nodes)):
@@ -728,7 +728,11 @@ def _load_map_copy(path: Path) -> cluster_pb2.ClusterMap:
     The node reports the damage itself.
     """
     try:
-        return mapfile.load(path, sealed=True) if path.exists() else cluster_pb2.ClusterMap()
+        return (
+            mapfile.load(path, sealed=True)
+            if file_status.exists(path)
+            else cluster_pb2.ClusterMap()
+        )
     except MapFileError:
         return cluster_pb2.ClusterMap()
 

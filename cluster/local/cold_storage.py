@@ -11,7 +11,7 @@ from pathlib import Path
 from mailraft.cluster import toml_format
 from mailraft.cluster.backup.stores.key_file import create_key_file
 from mailraft.cluster.errors import SettingsError
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.objects.encryption import PURPOSE_COLD_STORAGE, KeyRing
 from mailraft.objects.s3 import parse_url
 
@@ -25,7 +25,9 @@ def prepare_settings(directory: Path, url: str, key_file: Path | None) -> dict[s
     """
     path = directory / SETTINGS_FILE
     try:
-        values: dict[str, str] = tomllib.loads(path.read_text("utf-8-sig")) if path.exists() else {}
+        values: dict[str, str] = (
+            tomllib.loads(path.read_text("utf-8-sig")) if file_status.exists(path) else {}
+        )
     except ValueError as error:
         raise SettingsError(f"{path} is not valid TOML: {error}") from None
     if not url and key_file is None:
@@ -39,7 +41,7 @@ def prepare_settings(directory: Path, url: str, key_file: Path | None) -> dict[s
         _check_key_file(key_file)
         values["cold_key_file"] = str(key_file.absolute())
     elif "cold_key_file" not in values:
-        if not (directory / KEY_FILE).exists():
+        if not file_status.exists(directory / KEY_FILE):
             create_key_file(directory / KEY_FILE, PURPOSE_COLD_STORAGE)
         values["cold_key_file"] = f"../{KEY_FILE}"  # This is relative to a node's directory.
     private_files.replace(path, toml_format.format_document(values).encode())

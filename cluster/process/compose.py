@@ -34,6 +34,7 @@ from mailraft.cluster.process.settings import (
     WebSettings,
 )
 from mailraft.cluster.process.settings.fields import find_missing_web_module, require_extra
+from mailraft.common import file_status
 from mailraft.wire import tracing
 from mailraft.wire.credentials import AnyCredentials, CannotListenError, Credentials, Insecure
 from mailraft.wire.server.access import Role
@@ -167,7 +168,7 @@ def load_credentials(settings: ProcessSettings) -> AnyCredentials:
         name = choose_gateway_certificate(settings)
     assert directory is not None  # Guaranteed by the validation of the settings.
     for file in ("ca.pem", f"{name}.pem", f"{name}.key"):
-        if not (directory / file).is_file():
+        if not file_status.is_file(directory / file):
             raise SettingsError(
                 f"bad setting certs_folder: {directory / file} does not exist",
                 f"create it: mailraft certs init --dir {directory}",
@@ -192,7 +193,7 @@ def choose_gateway_certificate(settings: GatewaySettings) -> str:
         return settings.certificate or "gateway"
     directory = settings.certs_folder
     has_own = authority.read_role(directory, "gateway") is Role.GATEWAY
-    return "client" if not has_own and (directory / "client.pem").exists() else "gateway"
+    return "client" if not has_own and file_status.exists(directory / "client.pem") else "gateway"
 
 
 def build_caller_limits(settings: ServerSettings) -> CallerLimits:

@@ -10,6 +10,7 @@ from pathlib import Path
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
 from mailraft.cluster.process.settings.gateway.logins import LoginBackendSettings, LoginSettings
+from mailraft.common.tls_client import create_client_context
 from mailraft.gateway.auth.authenticator import Authenticator
 from mailraft.gateway.auth.ldap import LdapAuthenticator
 from mailraft.gateway.auth.ldap_worker import LdapOptions
@@ -88,7 +89,7 @@ def _build_oauth(settings: LoginBackendSettings) -> Authenticator:
         issuer=oauth.issuer,
         audiences=oauth.audiences,
         algorithms=oauth.algorithms,
-        tls=_load_authorities("oauth.ca_file", oauth.ca_file) or ssl.create_default_context(),
+        tls=_load_authorities("oauth.ca_file", oauth.ca_file) or create_client_context(),
         jwks_url=oauth.jwks_url,
         scope=oauth.scope,
         name_claim=oauth.name_claim,
@@ -101,7 +102,7 @@ def _build_oauth(settings: LoginBackendSettings) -> Authenticator:
 def _load_authorities(setting: str, path: Path | None) -> ssl.SSLContext | None:
     """Return a TLS context that trusts only the CAs in a file, or None if there is no file."""
     try:
-        return ssl.create_default_context(cafile=path) if path else None
+        return create_client_context(path) if path else None
     except OSError as error:  # This includes ssl.SSLError.
         raise SettingsError(f"bad setting {setting}: {path}: {error}") from error
 

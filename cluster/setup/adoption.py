@@ -7,7 +7,7 @@ from pathlib import Path
 
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.certs import web_key
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,10 +20,10 @@ class ManualInstallation:
     @classmethod
     def find(cls, folder: Path) -> ManualInstallation:
         """Find the files in a directory or its subdirectory certs. Raises SettingsError."""
-        certs = folder / "certs" if (folder / "certs").is_dir() else folder
+        certs = folder / "certs" if file_status.is_directory(folder / "certs") else folder
         names = ("ca.pem", "ca.key", "admin.pem", "admin.key")
         for path in (folder / "map.json", *(certs / name for name in names)):
-            if not path.is_file():
+            if not file_status.is_file(path):
                 raise SettingsError(
                     f"cannot adopt the cluster, because {path} does not exist",
                     "put the cluster's map.json, its certificates and ca.key into that directory",
@@ -32,12 +32,17 @@ class ManualInstallation:
 
     def copy_certificates(self, target: Path) -> None:
         """Copy every certificate with its key. Raises SettingsError rather than replace one."""
-        keys = sorted(self.certs.glob("*.key"))
-        sources = [each for key in keys for each in (key, key.with_suffix(".pem")) if each.exists()]
-        sources += self.certs.glob(web_key.FILE_NAME)
+        keys = file_status.list_matching(self.certs, "*.key")
+        sources = [
+            each
+            for key in keys
+            for each in (key, key.with_suffix(".pem"))
+            if file_status.exists(each)
+        ]
+        sources += file_status.list_matching(self.certs, web_key.FILE_NAME)
         for source in sources:
             copy = target / source.name
-            if copy.exists() and copy.read_bytes() != source.read_bytes():
+            if file_status.exists(copy) and copy.read_bytes() != source.read_bytes():
                 raise SettingsError(f"{copy} differs from {source}", "use a new directory")
         private_files.make_directory(target)
         for source in sources:

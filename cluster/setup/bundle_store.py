@@ -12,7 +12,7 @@ from mailraft.cluster.setup.directory import SetupDirectory
 from mailraft.cluster.setup.host_bundle import HostBundle
 from mailraft.cluster.setup.installer.archive import write_bundle
 from mailraft.cluster.setup.installer.manifest import Manifest
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 
 
 class BundleStore:
@@ -24,7 +24,7 @@ class BundleStore:
     def __init__(self, directory: SetupDirectory) -> None:
         self._directory = directory
         self.manifests: dict[str, Manifest] = {}
-        if directory.state.exists():
+        if file_status.exists(directory.state):
             try:
                 for name, values in json.loads(directory.state.read_bytes())["hosts"].items():
                     self.manifests[name] = Manifest.from_json(json.dumps(values))
@@ -52,8 +52,8 @@ class BundleStore:
         return changes
 
     def is_current(self, manifest: Manifest) -> bool:
-        return (
-            not self.list_changes(manifest) and self._directory.get_bundle(manifest.host).exists()
+        return not self.list_changes(manifest) and file_status.exists(
+            self._directory.get_bundle(manifest.host)
         )
 
     def write(self, bundle: HostBundle, program_members: Mapping[str, bytes]) -> None:

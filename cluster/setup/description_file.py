@@ -13,7 +13,7 @@ from mailraft.cluster import toml_format
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process import settings
 from mailraft.cluster.setup.description import Description, merge
-from mailraft.common import private_files, textfile
+from mailraft.common import file_status, private_files, textfile
 
 HEADER = (
     "# The description of a mail server (docs/setup.md). After you edit it, run `mailraft setup`\n"
@@ -76,7 +76,7 @@ class DescriptionFile:
 
 
 def _read(path: Path) -> tuple[str, dict[str, Any]]:
-    if not path.exists():
+    if not file_status.exists(path):
         return "", {}
     try:
         text = textfile.read(path)

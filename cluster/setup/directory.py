@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mailraft.cluster.errors import FolderInUseError
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 
 CLUSTER_VARIABLE = "MAILRAFT_CLUSTER"
 
@@ -63,7 +63,7 @@ class SetupDirectory:
     @contextmanager
     def lock(self) -> Iterator[None]:
         """Create the directory, and exclude other runs of the setup. Raises FolderInUseError."""
-        existed = self.path.exists()
+        existed = file_status.exists(self.path)
         private_files.make_directory(self.path)
         descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -95,7 +95,7 @@ def find_default() -> SetupDirectory | None:
 def make_default(directory: SetupDirectory) -> bool:
     """Make a directory the default unless another one is, and return whether it now is."""
     link = get_default_link()
-    if not link.exists():
+    if not file_status.exists(link):
         private_files.make_directory(link.parent)
         link.unlink(missing_ok=True)  # The directory that it pointed to is gone.
         link.symlink_to(directory.path.resolve())

@@ -26,6 +26,7 @@ from mailraft.cluster.setup.process_settings import (
     render_processes,
 )
 from mailraft.cluster.setup.program import Program
+from mailraft.common import file_status
 from mailraft.wire.server.access import Role
 
 # These extras consist of small wheels, so enabling their features needs no new build.
@@ -158,13 +159,13 @@ def _read_referenced_files(
     contents = {}
     for name in names:
         source = directory.path / name
-        if ".." in name.parts or not source.exists():
+        if ".." in name.parts or not file_status.exists(source):
             raise SettingsError(
                 f"a setting refers to {name}, which is not in {directory.path}",
                 "put it there, or use its absolute path on the hosts",
             )
-        for file in sorted(source.rglob("*")) if source.is_dir() else [source]:
-            if not file.is_dir():
+        for file in sorted(source.rglob("*")) if file_status.is_directory(source) else [source]:
+            if not file_status.is_directory(file):
                 target = f"{installed_in}/{file.relative_to(directory.path)}"
                 contents[target] = _read_own_file(file, directory)
     return contents

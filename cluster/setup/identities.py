@@ -10,6 +10,7 @@ from pathlib import Path
 from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.setup.host_plan import HostPlan
+from mailraft.common import file_status
 from mailraft.wire.server.access import Role, parse_role
 
 # A run renews certificates this early, so that any run in their last quarter prevents an outage.
@@ -73,7 +74,7 @@ def list_due(
 
     Raises CertificateError if there are some and the key of the existing CA is missing.
     """
-    if not (folder / "ca.pem").exists():
+    if not file_status.exists(folder / "ca.pem"):
         return list(requests)
     existing = {each.name: each for each in authority.inspect(folder)}
     due = [
@@ -81,7 +82,7 @@ def list_due(
         for each in requests
         if renew_all or not _is_usable(folder, each, existing.get(each.name))
     ]
-    if due and not (folder / "ca.key").exists():
+    if due and not file_status.exists(folder / "ca.key"):
         raise CertificateError(
             f"{folder}/ca.key is needed to issue {', '.join(each.name for each in due)}",
             "put it back for this run",
@@ -92,7 +93,7 @@ def list_due(
 def _is_usable(
     folder: Path, request: CertificateRequest, info: authority.CertificateInfo | None
 ) -> bool:
-    if info is None or not (folder / f"{request.name}.key").exists():
+    if info is None or not file_status.exists(folder / f"{request.name}.key"):
         return False
     authority.check(folder, request.name)
     is_fresh = info.days_left(dt.datetime.now(dt.UTC)) >= RENEW_DAYS

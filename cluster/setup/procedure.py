@@ -33,7 +33,7 @@ from mailraft.cluster.setup.directory import SetupDirectory, make_default
 from mailraft.cluster.setup.host_plan import HostPlan
 from mailraft.cluster.setup.installer.paths import WEB_KEY
 from mailraft.cluster.setup.running_cluster import RunningCluster, find_listening_node
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials
@@ -155,7 +155,7 @@ class _Setup:
         if options.adopt is not None and not self._is_adopted(options.adopt):
             self._adopted = ManualInstallation.find(options.adopt)
             path = self._adopted.map
-        elif options.new_cluster or not path.exists():
+        elif options.new_cluster or not file_status.exists(path):
             return self._make_new_map()
         saved = mapfile.load(path)
         current = self._fetch_map(saved)
@@ -170,7 +170,10 @@ class _Setup:
 
     def _is_adopted(self, folder: Path) -> bool:
         """Return whether an earlier run has adopted the cluster. Raises SettingsError."""
-        if not (self._directory.map.exists() and (self._directory.certs / "ca.pem").exists()):
+        if not (
+            file_status.exists(self._directory.map)
+            and file_status.exists(self._directory.certs / "ca.pem")
+        ):
             return False
         other_map = folder / "map.json"
         if mapfile.load(other_map).cluster_id != mapfile.load(self._directory.map).cluster_id:
@@ -181,7 +184,9 @@ class _Setup:
 
     def _make_new_map(self) -> cluster_pb2.ClusterMap:
         directory = self._directory
-        was_used = directory.state.exists() or (directory.certs / "ca.pem").exists()
+        was_used = file_status.exists(directory.state) or file_status.exists(
+            directory.certs / "ca.pem"
+        )
         if was_used and not self._options.new_cluster:
             raise SettingsError(
                 f"{directory.map} is missing",
@@ -191,7 +196,7 @@ class _Setup:
         cluster_map = membership.make_initial_map(self._description)
         for each in (
             cluster_map,
-            *([mapfile.load(directory.map)] if directory.map.exists() else ()),
+            *([mapfile.load(directory.map)] if file_status.exists(directory.map) else ()),
         ):
             if address := find_listening_node(each):
                 raise SettingsError(
@@ -251,7 +256,7 @@ class _Setup:
         path = self._certs / web_key.FILE_NAME
         if not any(each.has_web for each in plans):
             return
-        if path.exists():
+        if file_status.exists(path):
             web_key.read(path)
         elif not self._options.new_cluster and any(
             each.has_web for each in self._store.manifests.values()
@@ -276,7 +281,7 @@ class _Setup:
         due = {each.name for each in self._list_due(plans, self._certs)}
 
         def read_key(path: Path) -> bytes:
-            return b"" if path.stem in due or not path.exists() else path.read_bytes()
+            return b"" if path.stem in due or not file_status.exists(path) else path.read_bytes()
 
         return self._assemble(plans, selected, read_key)
 
@@ -318,7 +323,7 @@ class _Setup:
         if new_nodes:
             assert self._cluster is not None
             cluster_map = self._cluster.add_nodes(new_nodes)
-        if self._options.new_cluster and directory.map.exists():
+        if self._options.new_cluster and file_status.exists(directory.map):
             previous = private_files.save_numbered_copy(directory.map)
             report.notes.append(f"the map of the previous cluster is in {previous}")
         mapfile.save(directory.map, cluster_map)
@@ -326,7 +331,7 @@ class _Setup:
         identities.issue(directory.certs, self._list_due(plans, directory.certs))
         requests = identities.list_all(plans)
         report.certificates_expire = identities.find_first_expiry(directory.certs, requests)
-        if not directory.log_key.exists():
+        if not file_status.exists(directory.log_key):
             private_files.replace(directory.log_key, secrets.token_hex(LOG_KEY_BYTES).encode())
         if any(each.has_web for each in plans):
             web_key.ensure(directory.certs)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from mailraft.cluster.errors import ClusterError, SettingsError
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 
 STEP_TIMEOUT_S = 1_800
 OUTPUT_LINES = 12
@@ -47,7 +47,7 @@ class Program:
 
     @property
     def is_built(self) -> bool:
-        return (self.directory / _RECORD).exists()
+        return file_status.exists(self.directory / _RECORD)
 
     def read_members(self) -> dict[str, bytes]:
         """Return the program's members of a bundle. Raises ClusterError if a wheel is damaged."""
@@ -112,7 +112,7 @@ def _read_project(checkout: Path) -> dict[str, Any] | None:
     except (OSError, ValueError):
         return None
     is_mailraft = project.get("project", {}).get("name") == "mailraft"
-    return project if is_mailraft and (checkout / _LOCK_TOOL).exists() else None
+    return project if is_mailraft and file_status.exists(checkout / _LOCK_TOOL) else None
 
 
 def _iter_source_files(checkout: Path) -> Iterator[Path]:
@@ -124,7 +124,7 @@ def _iter_source_files(checkout: Path) -> Iterator[Path]:
         for path in sorted((checkout / directory).rglob("*")):
             name = path.relative_to(checkout)
             is_ignored = path.suffix in _GENERATED_SUFFIXES or "__pycache__" in name.parts
-            if path.is_file() and not is_ignored:
+            if file_status.is_file(path) and not is_ignored:
                 yield name
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import aiohttp
 
+from mailraft.common.tls_client import create_client_context
 from mailraft.gateway.auth.authenticator import (
     Accepted,
     AuthenticationRequest,
@@ -40,7 +41,9 @@ class HookAuthenticator(Authenticator):
         knows_recipients: bool = True,
         knows_groups: bool = False,
     ) -> None:
-        self._url, self._secret, self._tls = url, secret, tls
+        self._url = url
+        self._secret = secret
+        self._tls = tls or create_client_context()
         self.timeout_s, self.knows_recipients = timeout_s, knows_recipients
         self.knows_groups = knows_groups
         self._session: aiohttp.ClientSession | None = None
@@ -106,7 +109,7 @@ class HookAuthenticator(Authenticator):
     async def _post(self, fields: Mapping[str, str]) -> bytes:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(ssl=self._tls or True),
+                connector=aiohttp.TCPConnector(ssl=self._tls),
                 headers={"Authorization": f"Bearer {self._secret}", "Accept-Encoding": "identity"},
                 timeout=aiohttp.ClientTimeout(total=self.timeout_s),
                 auto_decompress=False,

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from mailraft.accounts.scripts.script_errors import ScriptStoreError
 from mailraft.accounts.scripts.validation import check_script_size, decode_script_file
+from mailraft.common import file_status
 from mailraft.sieve import Script, ScriptError, compile_script
 
 log = logging.getLogger(__name__)
@@ -128,7 +129,7 @@ class GlobalScripts:
 def _list_location(setting: str, location: Path) -> list[_ScriptFile]:
     try:
         paths = [location]
-        if setting == "sieve_global_dir" or location.is_dir():
+        if setting == "sieve_global_dir" or file_status.is_directory(location):
             # Editors keep their lock files under hidden names.
             visible = (each for each in location.iterdir() if not each.name.startswith("."))
             paths = sorted(each for each in visible if each.suffix == SUFFIX)

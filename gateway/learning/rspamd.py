@@ -10,6 +10,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, Literal
 
 from mailraft.accounts.lessons import Verdict
+from mailraft.common.tls_client import create_client_context
 from mailraft.gateway.queue.handler import ServiceDownError, TemporaryError
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ class RspamdClient:
         connector = (
             aiohttp.UnixConnector(endpoint.url, force_close=True)
             if is_socket
-            else aiohttp.TCPConnector(force_close=True)
+            else aiohttp.TCPConnector(ssl=create_client_context(), force_close=True)
         )
         self._session = aiohttp.ClientSession(
             connector=connector,

@@ -11,6 +11,7 @@ from typing import Final, cast
 
 import aiosmtplib
 
+from mailraft.common.tls_client import create_client_context
 from mailraft.gateway.queue.handler import PermanentError, ServiceDownError, TemporaryError
 
 CONNECT_TIMEOUT_S: Final = 30.0
@@ -70,7 +71,7 @@ class SmtpRelay:
 
     @cached_property
     def _tls_context(self) -> ssl.SSLContext | None:
-        return ssl.create_default_context() if self.starttls else None
+        return create_client_context() if self.starttls else None
 
     async def submit(
         self,

@@ -23,6 +23,7 @@ from mailraft.common.errors import (
     SettingsError,
     UnreachableError,
 )
+from mailraft.common.tls_client import create_client_context
 from mailraft.migrate.acl_files import ForeignAclEntry, build_unreadable_acl, parse_imap_acl
 from mailraft.migrate.folders import INBOX, decode_name, infer_role
 from mailraft.migrate.marks import to_keyword
@@ -374,7 +375,7 @@ class ImapSource:
 
     def _connect(self) -> None:
         address = f"{self._host}:{self._port}"
-        context = ssl.create_default_context()
+        context = create_client_context()
         timeout = SocketTimeout(CONNECT_DEADLINE_S, RESPONSE_DEADLINE_S)
         try:
             self._client = client = IMAPClient(

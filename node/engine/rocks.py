@@ -36,6 +36,7 @@ from rocksdict import (  # noqa: TID251
     WriteBatch,
 )
 
+from mailraft.common import file_status
 from mailraft.node.common import failpoints
 from mailraft.node.engine import keys, priority
 from mailraft.node.engine.backend import DiskUsage, TableWriter, WriteBatchBuilder
@@ -182,7 +183,7 @@ class RocksBackend:
         self._table_options = table_options(self._cache, options)
         check_manifest(path)
         try:
-            if path.exists() and (disk_bytes := self.usage().total_bytes):
+            if file_status.exists(path) and (disk_bytes := self.usage().total_bytes):
                 self._options[keys.BODY].set_blob_file_size(choose_blob_file_bytes(disk_bytes))
             access = AccessType.read_only() if read_only else AccessType.read_write()
             db = Rdict(str(path), database_options(options), self._options, access)

@@ -13,6 +13,7 @@ import sysconfig
 from importlib import metadata
 from pathlib import Path
 
+from mailraft.common import file_status
 from mailraft.internal.v1.native_pb2 import (
     NativeApplied,
     NativeChecked,
@@ -63,7 +64,7 @@ class NativeCore:
         Pass check_build=False for a library that setup.py did not build, such as one with
         sanitizers.
         """
-        if not path.exists():
+        if not file_status.exists(path):
             self.unavailable_reason = (
                 "the library was not built because no C++17 compiler was present during "
                 "installation"

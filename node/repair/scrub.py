@@ -19,6 +19,7 @@ from contextlib import aclosing, closing
 from functools import partial
 from pathlib import Path
 
+from mailraft.common import file_status
 from mailraft.node.common.background import BackgroundTask, OnFailure, run_in_thread
 from mailraft.node.common.interfaces import GroupId, LogCorruptError
 from mailraft.node.common.throttle import BackgroundBudget, Throttle
@@ -184,7 +185,7 @@ class Scrub:
             if check.problem:
                 await asyncio.sleep(RECHECK_DELAY_S)
                 check = await self._check_file(path)
-            if check.problem and path.exists():
+            if check.problem and file_status.exists(path):
                 await self._on_file_damage(path, check.problem)
             position.has_new_tables |= path.suffix == ".sst" and path.name not in state.files
             if check.fingerprint is None:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import zstandard
 
+from mailraft.common import file_status
 from mailraft.mime import message_text
 from mailraft.mime.imap import summary
 from mailraft.node.search_index.checksums import IndexDamagedError, add_checksum, strip_checksum
@@ -400,7 +401,7 @@ class IndexWriter(IndexReader):
 
 
 def _has_current_version(path: Path) -> bool:
-    if not path.exists():
+    if not file_status.exists(path):
         return False
     db = sqlite3.connect(path, timeout=_BUSY_TIMEOUT_S)
     try:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from mailraft.common import file_status
 from mailraft.node.common.interfaces import GroupId
 from mailraft.node.search_index import database
 from mailraft.node.search_index.checksums import IndexDamagedError
@@ -70,7 +71,7 @@ class ShardFile:
 
     @property
     def exists(self) -> bool:
-        return self._writer is not None or self._path.exists()
+        return self._writer is not None or file_status.exists(self._path)
 
     @property
     def has_deleted_text(self) -> bool:
@@ -84,7 +85,9 @@ class ShardFile:
         """Return the connection for writing. Call this only on the writer thread."""
         if self._writer is None:
             self._writer = IndexWriter(self._path)
-        elif not self._path.exists():  # SQLite would keep writing to a file that nobody can open.
+        elif not file_status.exists(
+            self._path
+        ):  # SQLite would keep writing to a file that nobody can open.
             raise IndexDamagedError("the file was deleted")
         return self._writer
 
@@ -99,7 +102,7 @@ class ShardFile:
 
         An error is ignored here, because the first update encounters it again.
         """
-        if self._path.exists():
+        if file_status.exists(self._path):
             self._threads.writer.submit(self.open_writer)
 
     def close(self) -> None:

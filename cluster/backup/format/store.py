@@ -19,7 +19,7 @@ from typing import Protocol
 
 from mailraft.cluster.backup.format.envelope import DamagedBackupError
 from mailraft.cluster.errors import ClusterError, ExitCode
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 
 _HIDDEN = "."  # The name prefix of temporary files and of the lock file.
 ENCRYPTION_MARKER = "encryption"  # This file exists only in an encrypted store.
@@ -134,7 +134,7 @@ class DirectoryStore:
         self._root = path
         if create:
             private_files.make_directory(path)
-        elif not path.is_dir():
+        elif not file_status.is_directory(path):
             raise NoStoreError(
                 f"{path} is not a directory", "specify the backup directory with --store"
             )
@@ -159,7 +159,7 @@ class DirectoryStore:
             raise DamagedBackupError(f"{name} cannot be read: {error.strerror}") from error
 
     def has(self, name: str) -> bool:
-        return (self._root / name).is_file()
+        return file_status.is_file(self._root / name)
 
     def has_current_key(self, name: str) -> bool:
         return True
@@ -168,7 +168,11 @@ class DirectoryStore:
         start = self._root / prefix.rpartition("/")[0]
         for path in sorted(_walk(start)):
             name = path.relative_to(self._root).as_posix()
-            if name.startswith(prefix) and path.is_file() and not path.name.startswith(_HIDDEN):
+            if (
+                name.startswith(prefix)
+                and file_status.is_file(path)
+                and not path.name.startswith(_HIDDEN)
+            ):
                 yield name, path.stat().st_size
 
     def delete(self, *names: str) -> None:
@@ -187,7 +191,7 @@ class DirectoryStore:
     @contextmanager
     def lock(self, *, dry_run: bool = False) -> Iterator[None]:
         path = self._root / f"{_HIDDEN}lock"
-        if dry_run and not path.exists():
+        if dry_run and not file_status.exists(path):
             yield
             return
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)

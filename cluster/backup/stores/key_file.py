@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from mailraft.cluster.backup.format.envelope import BackupKeyError
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.objects.encryption import EncryptionKey, KeyPurposeError, KeyRing
 
 _SIZE_BYTES_MAX = 1 << 20
@@ -36,7 +36,7 @@ def load_keys(path: Path, purpose: str = "") -> KeyRing:
 
 def check_absent(path: Path) -> None:
     """Raise BackupKeyError if the key file exists."""
-    if path.exists():
+    if file_status.exists(path):
         raise BackupKeyError(
             f"{path} exists already", "to add a key to it, run: mailraft backup rotate-key"
         )

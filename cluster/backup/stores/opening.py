@@ -15,6 +15,7 @@ from mailraft.cluster.backup.stores.encrypted import (
 )
 from mailraft.cluster.backup.stores.key_file import load_keys
 from mailraft.cluster.errors import SettingsError
+from mailraft.common import file_status
 from mailraft.common.private_files import check_writable
 from mailraft.objects.aws_config import AwsConfigError, load_aws_config
 from mailraft.objects.encryption import PURPOSE_BACKUPS
@@ -42,7 +43,7 @@ def open_for_dry_run(location: str, key_file: Path | None) -> BackupStore | None
     """
     if not is_url(location):
         check_writable(Path(location), create=True)
-        if not Path(location).is_dir():
+        if not file_status.is_directory(Path(location)):
             if key_file is not None:
                 load_keys(key_file, PURPOSE_BACKUPS)
             return None

@@ -22,6 +22,7 @@ from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.errors import ExitCode
 from mailraft.cluster.local.runfile import RUN_FILE
 from mailraft.cluster.setup.installer import paths
+from mailraft.common import file_status
 
 SETTINGS_DIRECTORY = Path(paths.SETTINGS_DIRECTORY)
 _LABELS = {Status.OK: "ok", Status.SKIPPED: "skip", Status.WARNING: "WARN", Status.FAILED: "FAIL"}
@@ -105,8 +106,8 @@ def doctor(
 
 def _choose_directory() -> Path:
     """Prefer a running local cluster, as the other commands do, and then an installation."""
-    is_local = (LOCAL_DIRECTORY / RUN_FILE).exists() or (
-        LOCAL_DIRECTORY.is_dir() and not SETTINGS_DIRECTORY.exists()
+    is_local = file_status.exists(LOCAL_DIRECTORY / RUN_FILE) or (
+        file_status.is_directory(LOCAL_DIRECTORY) and not file_status.exists(SETTINGS_DIRECTORY)
     )
     return LOCAL_DIRECTORY if is_local else SETTINGS_DIRECTORY
 

@@ -23,6 +23,7 @@ from mailraft.cluster.cli.session import (
 from mailraft.cluster.cli.start import processes
 from mailraft.cluster.cli.start.processes import ConfigOption, ParentOption
 from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError, SettingsError
+from mailraft.common import file_status
 
 if TYPE_CHECKING:
     from mailraft.cluster.ops.status import ClusterStatus
@@ -185,7 +186,7 @@ async def add(
         weight_milli=round(weight * 1000),
         witness=witness,
     )
-    if write_config is not None and (write_config / "node.toml").exists():
+    if write_config is not None and file_status.exists(write_config / "node.toml"):
         hint = "choose another directory, or omit --write-config"
         raise SettingsError(f"{write_config / 'node.toml'} already exists", hint)
     if peer_port is not None and write_config is None:

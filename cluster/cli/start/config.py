@@ -16,6 +16,7 @@ from mailraft.cluster.cli.output import (
     report_errors,
 )
 from mailraft.cluster.cli.session import DryRunOption
+from mailraft.common import file_status
 from mailraft.common.private_files import check_writable
 
 if TYPE_CHECKING:
@@ -129,7 +130,7 @@ def make_map(
         nodes = [_parse_node(each) for each in node]
         nodes += [_parse_node(each, witness=True) for each in witness or ()]
         cluster_map = mapfile.make(nodes, shards)
-        if file.exists():
+        if file_status.exists(file):
             hint = (
                 "the map of a running cluster must not change; choose another file for a new "
                 "cluster"

@@ -22,6 +22,7 @@ from mailraft.cluster.cli.output import (
 )
 from mailraft.cluster.cli.session import DryRunOption
 from mailraft.cluster.errors import SettingsError
+from mailraft.common import file_status
 
 if TYPE_CHECKING:
     from mailraft.cluster.setup.procedure import SetupReport
@@ -192,7 +193,9 @@ def setup(
             added_domains=domains or (),
             removed_keys=[each.split(".") for each in removals or ()],
             # A cluster that already runs must not start to listen on another port unasked.
-            initial_values={} if adopt or SetupDirectory(directory).map.exists() else {"web": {}},
+            initial_values={}
+            if adopt or file_status.exists(SetupDirectory(directory).map)
+            else {"web": {}},
         )
         options = procedure.SetupOptions(
             directory=SetupDirectory(directory),

@@ -20,7 +20,7 @@ from mailraft.cluster.control.topology.placement import place
 from mailraft.cluster.control.topology.witnesses import FULL_VOTERS_MIN, select_shard_nodes
 from mailraft.cluster.control.topology.zones import PlacementError, PlacementNode
 from mailraft.cluster.errors import MapFileError, TooOldError
-from mailraft.common import private_files, textfile
+from mailraft.common import file_status, private_files, textfile
 from mailraft.node.common.interfaces import META_GROUP, get_node_number, is_witness, replica_id
 from mailraft.router.core.ring import divide_slots
 from mailraft.v1 import cluster_pb2
@@ -152,7 +152,9 @@ def save(path: Path, cluster_map: cluster_pb2.ClusterMap, *, sealed: bool = Fals
     if sealed:
         # The old checksum stays valid too, in case of a crash before the map is replaced.
         current_checksum = (
-            _compute_checksum(path.read_text("utf-8", "replace")) if path.exists() else ""
+            _compute_checksum(path.read_text("utf-8", "replace"))
+            if file_status.exists(path)
+            else ""
         )
         before = [each for each in _read_checksums(path) if each == current_checksum]
         checksums = "\n".join([_compute_checksum(text), *before, ""])
@@ -192,7 +194,7 @@ def _check_sealed(path: Path, text: str) -> None:
         bits = f"{google_crc32c.value((body + bracket).encode()):032b}"
         is_valid = end == f"\n{bits}\n".translate({ord("0"): " ", ord("1"): "\t"})
     else:
-        is_valid = not _get_checksum_path(path).exists() or _compute_checksum(
+        is_valid = not file_status.exists(_get_checksum_path(path)) or _compute_checksum(
             text
         ) in _read_checksums(path)
     if not is_valid:
@@ -205,7 +207,11 @@ def _compute_checksum(text: str) -> str:
 
 def _read_checksums(path: Path) -> list[str]:
     checksum_path = _get_checksum_path(path)
-    return checksum_path.read_text("utf-8", "replace").split() if checksum_path.exists() else []
+    return (
+        checksum_path.read_text("utf-8", "replace").split()
+        if file_status.exists(checksum_path)
+        else []
+    )
 
 
 def _get_checksum_path(path: Path) -> Path:

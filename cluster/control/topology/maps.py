@@ -18,6 +18,7 @@ from pathlib import Path
 
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.errors import MapFileError
+from mailraft.common import file_status
 from mailraft.node.common.interfaces import MAP_FILE, Configuration, GroupId, Peer, ReplicaId
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import feature_levels
@@ -69,7 +70,7 @@ class ClusterMaps:
         damaged, the files belong to different clusters, or the map lacks the node.
         """
         initial, file = mapfile.load(first), directory / FILE_NAME
-        if not file.exists():
+        if not file_status.exists(file):
             return cls(initial, node, file=file, reach=reach)
         try:
             stored_map = mapfile.load(file, sealed=True)

@@ -26,7 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
-from mailraft.common import private_files
+from mailraft.common import file_status, private_files
 from mailraft.common.private_files import check_writable
 from mailraft.wire.server.access import Role, parse_role
 from mailraft.wire.server.account_scope import PATTERNS_MAX, from_uris, to_uri
@@ -114,7 +114,7 @@ def ensure(
     created: list[str] = []
     authority = _read(folder, CA_NAME)
     if authority is None:
-        if (folder / f"{CA_NAME}.pem").exists():
+        if file_status.exists(folder / f"{CA_NAME}.pem"):
             raise CertificateError(
                 f"{folder}/ca.pem exists but ca.key does not, so no certificate can be issued",
                 "restore ca.key, or use another directory",
@@ -154,7 +154,7 @@ def ensure(
 def read_role(folder: Path, name: str) -> Role | None:
     """Return the role of a certificate, or None if it is missing. Raises CertificateError."""
     path = folder / f"{name}.pem"
-    return parse_role(_read_info(path).role) if path.is_file() else None
+    return parse_role(_read_info(path).role) if file_status.is_file(path) else None
 
 
 def _read_restrictions(directory: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -163,7 +163,7 @@ def _read_restrictions(directory: Path, name: str) -> tuple[tuple[str, ...], tup
     If a replacement of the certificate was interrupted, they are read from its backup file.
     """
     for path in (directory / f"{name}.pem", directory / f"{name}.pem{_BACKUP_SUFFIX}"):
-        if path.exists():
+        if file_status.exists(path):
             info = _read_info(path)
             return info.hosts, info.accounts
     return (), ()
@@ -360,7 +360,10 @@ def check(folder: Path, name: str) -> None:
 
 def inspect(folder: Path) -> list[CertificateInfo]:
     """Describe every certificate in a directory, the CA first. Raises CertificateError."""
-    paths = sorted(folder.glob("*.pem"), key=lambda path: (path.stem != CA_NAME, path.stem))
+    paths = sorted(
+        file_status.list_matching(folder, "*.pem"),
+        key=lambda path: (path.stem != CA_NAME, path.stem),
+    )
     if not paths:
         raise CertificateError(f"no certificates in {folder}", "create them: mailraft certs init")
     return [_read_info(path) for path in paths]
@@ -454,7 +457,7 @@ def _read(directory: Path, name: str) -> _Identity | None:
     Raises CertificateError if a file is invalid or the two do not match.
     """
     certificate_path, key_path = directory / f"{name}.pem", directory / f"{name}.key"
-    if not certificate_path.exists() or not key_path.exists():
+    if not file_status.exists(certificate_path) or not file_status.exists(key_path):
         return None
     certificate = _load_certificate(certificate_path)
     key = _load_key(key_path)
@@ -577,7 +580,7 @@ def _write(directory: Path, name: str, identity: _Identity) -> None:
     The key is written first, so that a certificate never exists without its key.
     """
     path, backup = directory / f"{name}.pem", directory / f"{name}.pem{_BACKUP_SUFFIX}"
-    if path.exists():
+    if file_status.exists(path):
         path.replace(backup)
     private_files.replace(directory / f"{name}.key", _encode_key(identity), 0o600)
     private_files.replace(path, _encode_certificate(identity.certificate), 0o644)
@@ -586,9 +589,9 @@ def _write(directory: Path, name: str, identity: _Identity) -> None:
 
 def _restore_backups(directory: Path) -> None:
     """Restore the backup files of certificates whose replacement was interrupted."""
-    for backup in directory.glob(f"*.pem{_BACKUP_SUFFIX}"):
+    for backup in file_status.list_matching(directory, f"*.pem{_BACKUP_SUFFIX}"):
         path = backup.with_suffix("")
-        if path.exists():
+        if file_status.exists(path):
             backup.unlink()
         else:
             backup.replace(path)

@@ -7,7 +7,7 @@ import secrets
 from pathlib import Path
 
 from mailraft.cluster.errors import SettingsError
-from mailraft.common import private_files, textfile
+from mailraft.common import file_status, private_files, textfile
 
 FILE_NAME = "web.secret"  # The file web.key is the private key of the certificate web.pem.
 KEY_BYTES = 32
@@ -23,7 +23,7 @@ def ensure(directory: Path, *, dry_run: bool = False) -> bool:
     It is never renewed, because a new key invalidates all admins and tokens.
     """
     path = directory / FILE_NAME
-    is_missing = not path.exists()
+    is_missing = not file_status.exists(path)
     if is_missing and not dry_run:
         private_files.replace(path, f"{secrets.token_hex(KEY_BYTES)}\n".encode())
     return is_missing

@@ -30,6 +30,7 @@ from mailraft.cluster.process.settings import (
     list_environment_names,
 )
 from mailraft.cluster.process.settings.gateway.tls import TlsSettings
+from mailraft.common import file_status
 from mailraft.v1 import cluster_pb2
 from mailraft.wire.credentials import AnyCredentials, Credentials
 from mailraft.wire.server.access import Role
@@ -167,7 +168,7 @@ def _load_current_map(settings: ServerSettings) -> cluster_pb2.ClusterMap:
     if not isinstance(settings, NodeSettings):
         return first
     with _attribute_errors("data_dir"):
-        has_stored_map = (settings.data_dir / maps.FILE_NAME).exists()
+        has_stored_map = file_status.exists(settings.data_dir / maps.FILE_NAME)
     with _attribute_errors("data_dir" if has_stored_map else "node"):
         return maps.ClusterMaps.open(settings.map_file, settings.node, settings.data_dir).current()
 

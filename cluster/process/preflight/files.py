@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from mailraft.cluster.errors import SettingsError
+from mailraft.common import file_status
 
 # systemd creates this directory only while the gateway's unit runs (RuntimeDirectory).
 RUNTIME_DIRECTORY = Path("/run/mailraft")
@@ -31,12 +32,12 @@ def check_data_directory(directory: Path, cluster_id: str, node: int) -> None:
     _check_writable("data_dir", database)
     # A node that root has started once leaves files that its own user cannot open.
     for path in (directory / WATERMARK_FILE, *database.glob("*")):
-        if not os.access(path, os.R_OK | os.W_OK) and path.exists():
+        if not os.access(path, os.R_OK | os.W_OK) and file_status.exists(path):
             raise SettingsError(
                 f"bad setting data_dir: {path} is not writable by this user",
                 f"make the user of the process the owner of everything in {directory}",
             )
-    if not (database / "CURRENT").exists():
+    if not file_status.exists(database / "CURRENT"):
         return
     try:
         with _link_database(database) as links, closing(KeptStore(links)) as store:
@@ -77,16 +78,16 @@ def check_audit_file(path: Path, data_directory: Path | None) -> None:
     """
     if not os.path.exists(path):  # noqa: PTH110  # Path.exists raises PermissionError
         _check_writable("audit_file", path.parent)
-    if path.is_dir():
+    if file_status.is_directory(path):
         raise SettingsError(f"bad setting audit_file: {path} is a directory")
-    if path.exists() and not os.access(path, os.W_OK):
+    if file_status.exists(path) and not os.access(path, os.W_OK):
         raise SettingsError(f"bad setting audit_file: {path} is not writable by this user")
     created = (
         LOGS_DIRECTORY,
         WEB_LOGS_DIRECTORY,
         *((data_directory, *data_directory.parents) if data_directory else ()),
     )
-    if not path.parent.exists() and path.parent not in created:
+    if not file_status.exists(path.parent) and path.parent not in created:
         raise SettingsError(f"bad setting audit_file: the directory {path.parent} does not exist")
 
 
@@ -94,7 +95,7 @@ def _check_writable(name: str, directory: Path) -> None:
     """Raise SettingsError unless the directory is writable or can be created."""
     # Path.exists would raise PermissionError.
     existing = next(filter(os.path.exists, (directory, *directory.absolute().parents)))
-    if not existing.is_dir():
+    if not file_status.is_directory(existing):
         raise SettingsError(f"bad setting {name}: {existing} is not a directory")
     if not os.access(existing, os.W_OK | os.X_OK):
         raise SettingsError(f"bad setting {name}: {existing} is not writable by this user")
@@ -111,5 +112,5 @@ def check_socket_path(name: str, path: Path) -> None:
             return
         raise SettingsError(f"bad setting {name}: the directory {path.parent} does not exist")
     _check_writable(name, path.parent)
-    if path.exists() and not path.is_socket():
+    if file_status.exists(path) and not path.is_socket():
         raise SettingsError(f"bad setting {name}: {path} exists and is not a socket")

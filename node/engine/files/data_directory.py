@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from mailraft.common import file_status
 from mailraft.node.engine import log_blocks
 from mailraft.node.engine.errors import FileDamagedError, WrongClusterDirectoryError, WrongNodeError
 from mailraft.node.engine.files.watermark import sync_path
@@ -12,7 +13,7 @@ from mailraft.node.engine.records import StoreIdentity
 
 def make_directory(path: Path) -> None:
     """Create a directory and its parents, and sync them so that they survive a power failure."""
-    if not path.exists():
+    if not file_status.exists(path):
         make_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
         sync_path(path.parent)

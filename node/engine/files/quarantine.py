@@ -22,6 +22,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from mailraft.common import file_status
 from mailraft.node.engine.errors import CorruptionError
 from mailraft.node.engine.files.watermark import sync_path
 
@@ -50,7 +51,7 @@ def mark_damaged(directory: Path, reason: str) -> None:
     If the store is already marked, the first reason is kept. Raises OSError if the marker cannot be
     written; the next start will then detect the damage itself.
     """
-    if (directory / DAMAGED_FILE).exists():
+    if file_status.exists(directory / DAMAGED_FILE):
         return
     temporary = directory / f"{DAMAGED_FILE}.new"
     with temporary.open("w", encoding="utf-8") as file:
@@ -89,7 +90,7 @@ def move_to_quarantine(directory: Path, names: tuple[str, ...]) -> None:
         )
     target_directory.mkdir(mode=0o700, exist_ok=True)
     for name in names:
-        if (directory / name).exists():
+        if file_status.exists(directory / name):
             (directory / name).replace(target_directory / name)
     sync_path(target_directory)
     # The marker is moved last, because its presence in the quarantine completes the move.
@@ -112,7 +113,9 @@ def list_retained(directory: Path) -> list[RetainedStore]:
     stores: list[RetainedStore] = []
     for store_path in (directory / QUARANTINE_DIRECTORY, *_list_kept_paths(directory)):
         reason = _read(store_path / DAMAGED_FILE)
-        databases = [store_path / name for name in DATABASES if (store_path / name).exists()]
+        databases = [
+            store_path / name for name in DATABASES if file_status.exists(store_path / name)
+        ]
         if reason is not None and databases:
             stores.append(
                 RetainedStore(str(store_path.relative_to(directory)), databases[0], reason)
@@ -193,7 +196,7 @@ def _list_kept_paths(directory: Path) -> list[Path]:
 def _new_kept_path(directory: Path) -> Path:
     """Return the path for a new kept store, named after the current time."""
     target_directory = directory / KEPT_DIRECTORY
-    if not target_directory.exists():
+    if not file_status.exists(target_directory):
         target_directory.mkdir(mode=0o700)
         sync_path(directory)
     now = f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"[:-3]

@@ -20,6 +20,7 @@ from typing import Final
 
 import google_crc32c
 
+from mailraft.common import file_status
 from mailraft.node.engine.errors import CorruptionError, DiskError, NoSpaceError
 
 INTERVAL_SECONDS: Final = 0.1
@@ -47,7 +48,7 @@ class FileWatermark:
         self._slot = 0
         self._next_write_seconds = 0.0
         self._file: int | None = None
-        if path.exists():
+        if file_status.exists(path):
             self._load()
 
     @property
