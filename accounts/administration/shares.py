@@ -81,6 +81,15 @@ async def get_share(context: AdminContext, owner_id: str, share_id: str) -> Acco
     raise errors.NotFoundError("the account has no such share")
 
 
+def check_subtree(mailbox: str | None, *, send_as: bool = False) -> None:
+    """Raise InvalidValueError unless a share with these values can include subfolders."""
+    if not mailbox:
+        text = "subfolders need a mailbox; a share of the whole account covers all mailboxes"
+        raise InvalidValueError(text, "subfolders")
+    if send_as:
+        raise InvalidValueError("send-as needs a whole account", "send_as")
+
+
 async def grant(
     context: AdminContext,
     owner_id: str,
@@ -89,21 +98,33 @@ async def grant(
     *,
     mailbox: str | None = None,
     send_as: bool = False,
+    subfolders: bool = False,
 ) -> AccountShare:
     """Create a share of one mailbox or of the whole account.
 
-    Raises NameInUseError if the grantee already has other rights there.
+    With `subfolders`, each existing subfolder of the mailbox gets the same share. Raises
+    NameInUseError if the grantee already has other rights in one of these places.
     """
+    if subfolders:
+        check_subtree(mailbox, send_as=send_as)
     letters = _parse_rights(rights, send_as)
     async with _open_access_list(context, owner_id, "grantee") as (owner, acl):
         mailbox_id = "" if mailbox is None else await _find_mailbox_id(context, owner, mailbox)
         policy = build_policy(context)
         found = await grants.resolve_grantee(context.client, grantee, owner.account_id, policy)
-        share_id = _compute_id(owner, mailbox_id, found)
+        mailbox_ids = await acl.list_subtree(mailbox_id) if subfolders else [mailbox_id]
+        share_ids = {_compute_id(owner, each, found) for each in mailbox_ids}
         for each in await _list(context, owner):
-            if each.id == share_id and (each.rights, each.send_as) != (letters, send_as):
-                raise NameInUseError(f"{each.grantee} already has the share {each.id}", "grantee")
-        found = await acl.change(mailbox_id, grantee, letters, send_as=send_as)
+            if each.id in share_ids and (each.rights, each.send_as) != (letters, send_as):
+                place = each.mailbox or "the whole account"
+                text = (
+                    f"{each.grantee} already has the share {each.id}, with other rights in {place}"
+                )
+                raise NameInUseError(text, "grantee")
+        if subfolders:
+            found = (await acl.grant_subtree(mailbox_id, grantee, letters))[0].grantee
+        else:
+            found = await acl.change(mailbox_id, grantee, letters, send_as=send_as)
         return await get_share(context, owner_id, _compute_id(owner, mailbox_id, found))
 
 
@@ -114,24 +135,38 @@ async def update_share(
     *,
     rights: str | None = None,
     send_as: bool | None = None,
+    subfolders: bool = False,
     etag: str = "",
 ) -> AccountShare:
-    """Change the specified values of a share."""
+    """Change the specified values of a share. With `subfolders`, these get the same rights."""
     async with _open_access_list(context, owner_id, "rights") as (_, acl):
         share = await get_share(context, owner_id, share_id)
         check_etag(share.etag, etag)
         send_as = share.send_as if send_as is None else send_as
         letters = _parse_rights(share.rights if rights is None else rights, send_as)
-        await acl.change(share.mailbox_id, share.grantee, letters, send_as=send_as)
+        if subfolders:
+            check_subtree(share.mailbox, send_as=send_as)
+            await acl.grant_subtree(share.mailbox_id, share.grantee, letters)
+        else:
+            await acl.change(share.mailbox_id, share.grantee, letters, send_as=send_as)
         return await get_share(context, owner_id, share_id)
 
 
-async def revoke(context: AdminContext, owner_id: str, share_id: str, *, etag: str = "") -> None:
-    """Remove one share, even if its grantee is in another domain."""
+async def revoke(
+    context: AdminContext, owner_id: str, share_id: str, *, subfolders: bool = False, etag: str = ""
+) -> None:
+    """Remove one share, even if its grantee is in another domain.
+
+    With `subfolders`, the grantee also loses the shares of all subfolders of the mailbox.
+    """
     async with _open_access_list(context, owner_id, "") as (_, acl):
         share = await get_share(context, owner_id, share_id)
         check_etag(share.etag, etag)
-        await acl.change(share.mailbox_id, share.grantee, "")
+        if subfolders:
+            check_subtree(share.mailbox)
+            await acl.revoke_subtree(share.mailbox_id, share.grantee)
+        else:
+            await acl.change(share.mailbox_id, share.grantee, "")
 
 
 async def add_member(context: AdminContext, team_id: str, member: str) -> None:

@@ -27,6 +27,7 @@ _MODES: Final = {
     "+": rights_pb2.RIGHTS_MODE_ADD,
     "-": rights_pb2.RIGHTS_MODE_REMOVE,
 }
+_SUBTREE_PASSES_MAX: Final = 10
 _T = TypeVar("_T")
 
 
@@ -173,6 +174,67 @@ class AccessList:
             revoked += grants
         return revoked
 
+    async def list_subtree(self, mailbox_id: str) -> list[str]:
+        """Return the ids of a mailbox and of all its subfolders."""
+        if not mailbox_id:
+            raise InvalidGrantError(
+                "subfolders can be included only for one mailbox",
+                "name the mailbox; rights in the whole account already cover all mailboxes",
+            )
+        subfolders = await self._owner.list_mailboxes(
+            self._owner_id, descendants_of=mailbox_id, consistency=Consistency.LINEARIZABLE
+        )
+        return [mailbox_id, *(each.id for each in subfolders)]
+
+    async def grant_subtree(self, mailbox_id: str, identifier: str, rights: str) -> list[Grant]:
+        """Replace a grantee's rights in a mailbox and in its subfolders, and return the grants."""
+        rights = _sort_letters(rights)
+        grantee, existing, outage = await self._look_up(mailbox_id, identifier)
+        if grantee is None:
+            raise outage or _build_unknown_error(identifier)
+        await self._check_account_grants(existing, rights, "=")
+        await self._add_pointer(grantee)
+
+        def build_grants(subtree: Sequence[str]) -> list[Grant]:
+            return [Grant(mailbox_id=each, grantee=grantee, rights=rights) for each in subtree]
+
+        granted, _ = await self._replace_in_subtree(mailbox_id, identifier, build_grants)
+        self._on_grant()
+        return granted
+
+    async def revoke_subtree(self, mailbox_id: str, identifier: str) -> list[Grant]:
+        """Remove a grantee's grants for a mailbox and for its subfolders, and return them."""
+        existing = (await self._look_up("", identifier)).grants
+        await self._check_account_grants(existing, "", "=")
+        _, revoked = await self._replace_in_subtree(mailbox_id, identifier, lambda _: [])
+        return revoked
+
+    async def _replace_in_subtree(
+        self, mailbox_id: str, identifier: str, build_grants: Callable[[list[str]], list[Grant]]
+    ) -> tuple[list[Grant], list[Grant]]:
+        """Give a grantee exactly the built grants, and return those and the replaced ones."""
+        replaced: list[Grant] = []
+        # A subfolder that is created during a pass inherits the old rights of its parent.
+        for _ in range(_SUBTREE_PASSES_MAX):
+            stored = await self._read("")
+            found = await _look_up(self._client, identifier, self._owner_id, self._policy, stored)
+            subtree = await self.list_subtree(mailbox_id)
+            included = set(subtree)
+            existing = [each for each in found.grants if each.mailbox_id in included]
+            wanted = build_grants(subtree)
+            outdated = _subtract(existing, wanted)
+            changes = [*map(build_revocation, outdated), *_subtract(wanted, existing)]
+            # The sort is stable, so each new grant directly follows the revocation of the old one.
+            changes.sort(key=lambda each: each.mailbox_id)
+            try:
+                await self._write([RightsChange(grant=each) for each in changes])
+            except errors.MailboxNotFoundError:
+                continue  # A subfolder has just been deleted.
+            replaced += outdated
+            if self._dry_run or not changes:
+                return wanted, replaced
+        raise errors.OverloadedError("the subfolders keep changing; retry later")
+
     async def _read(self, mailbox_id: str) -> list[Grant]:
         return await self._owner.list_rights(
             self._owner_id, mailbox_id, consistency=Consistency.LINEARIZABLE
@@ -244,6 +306,11 @@ async def _look_up(
         grantee if policy.allows(owner_id, account.account_id) else None,
         [each for each in grants if each.grantee.name in spellings],
     )
+
+
+def _subtract(grants: Sequence[Grant], others: Sequence[Grant]) -> list[Grant]:
+    excluded = {each.SerializeToString() for each in others}
+    return [each for each in grants if each.SerializeToString() not in excluded]
 
 
 def _sort_letters(rights: str) -> str:

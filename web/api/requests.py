@@ -24,6 +24,10 @@ def _parse_digits(value: str) -> int | str:
     return int(value) if value.isascii() and value.isdigit() else value
 
 
+def _parse_boolean(value: str) -> bool | str:
+    return {"true": True, "false": False}.get(value, value)
+
+
 _Count = Annotated[int, Field(ge=0, le=QUOTA_MAX), BeforeValidator(_accept_whole_float)]
 _Name = Annotated[str, Field(min_length=1, max_length=limits.ACCOUNT_ID_MAX_BYTES)]
 _Password = Annotated[str, Field(min_length=PASSWORD_MIN_LENGTH, max_length=_PASSWORD_MAX_LENGTH)]
@@ -156,6 +160,8 @@ class ShareCreate(RequestModel):
     """`read`, `write`, `full`, or letters of RFC 4314. It may be empty with `send_as`."""
     send_as: bool = False
     """Whether the grantee may send from the owner's addresses. This needs the whole account."""
+    subfolders: bool = False
+    """Whether each existing subfolder of `mailbox` gets the same share."""
 
 
 class ShareUpdate(RequestModel):
@@ -165,3 +171,12 @@ class ShareUpdate(RequestModel):
     """`read`, `write`, `full`, or letters of RFC 4314."""
     send_as: bool | None = None
     """Whether the grantee may send from the owner's addresses."""
+    subfolders: bool | None = None
+    """Whether the grantee gets the same rights in each existing subfolder of the mailbox."""
+
+
+class ShareDeleteQuery(RequestModel):
+    """The extent of a revocation."""
+
+    subfolders: Annotated[bool, BeforeValidator(_parse_boolean)] = False
+    """Whether the grantee also loses the shares of all subfolders of the mailbox."""

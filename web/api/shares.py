@@ -35,7 +35,13 @@ async def create_share(
     """
     owner_id = call.path["account"]
     share = await shares.grant(
-        call.admin, owner_id, body.grantee, body.rights, mailbox=body.mailbox, send_as=body.send_as
+        call.admin,
+        owner_id,
+        body.grantee,
+        body.rights,
+        mailbox=body.mailbox,
+        send_as=body.send_as,
+        subfolders=body.subfolders,
     )
     location = build_location("accounts", owner_id, "shares", share.id)
     return ApiResult(_describe(share), share.etag, location)
@@ -59,19 +65,23 @@ async def update_share(
         call.path["share"],
         rights=body.rights,
         send_as=body.send_as,
+        subfolders=bool(body.subfolders),
         etag=call.match((await get_share(call)).etag),
     )
     return ApiResult(_describe(share), share.etag)
 
 
 @OPERATIONS.add("DELETE", "/accounts/{account}/shares/{share}", has_etag=True)
-async def delete_share(call: ApiCall) -> ApiResult[None]:
+async def delete_share(call: ApiCall, query: requests.ShareDeleteQuery) -> ApiResult[None]:
     """Revoke a share.
 
-    Open connections lose the rights at once. The other shares of the grantee remain.
+    Open connections lose the rights at once. The other shares of the grantee remain, except
+    those that `subfolders` includes.
     """
     etag = call.match((await get_share(call)).etag)
-    await shares.revoke(call.admin, call.path["account"], call.path["share"], etag=etag)
+    await shares.revoke(
+        call.admin, call.path["account"], call.path["share"], subfolders=query.subfolders, etag=etag
+    )
     return ApiResult(None)
 
 

@@ -36,8 +36,12 @@ GranteeArgument = Annotated[
 ]
 MailboxOption = Annotated[
     str | None,
-    typer.Option("--mailbox", help="Only this mailbox (path, ID or INBOX), without its children."),
+    typer.Option("--mailbox", help="Only this mailbox (path, ID or INBOX)."),
 ]
+SubfoldersOption = Annotated[
+    bool, typer.Option("--subfolders", help="Include all existing subfolders of --mailbox.")
+]
+WHOLE_ACCOUNT_HINT = "omit --subfolders and --mailbox to mean the whole account"
 HEADERS = ("OWNER", "MAILBOX", "GRANTEE", "RIGHTS", "SEND-AS", "MEMBERS")
 
 
@@ -81,6 +85,7 @@ async def grant(
     owner: OwnerArgument,
     grantee: GranteeArgument,
     mailbox: MailboxOption = None,
+    subfolders: SubfoldersOption = False,
     rights: Annotated[
         str | None,
         typer.Option(
@@ -102,13 +107,17 @@ async def grant(
     Without --mailbox, the rights apply to all present and future mailboxes. They replace the
     grantee's earlier grant for the same mailbox or account.
 
-    Example: mailraft share grant alice bob --mailbox Projects --rights write
+    Example: mailraft share grant alice bob --mailbox Projects --subfolders --rights write
 
     Example: mailraft share grant alice group:assistants --rights full --send-as
     """
     from mailraft.accounts.shares import grants, reports
     from mailraft.v1.rights_pb2 import Grant
 
+    if subfolders and (mailbox is None or send_as):
+        raise SettingsError(
+            "--subfolders needs --mailbox, and excludes --send-as", WHOLE_ACCOUNT_HINT
+        )
     is_send_only = rights is None and send_as
     letters = "" if is_send_only else grants.parse_rights("read" if rights is None else rights)
     policy = await load_policy(session, domains, across_domains=across_domains)
@@ -118,10 +127,13 @@ async def grant(
         await _find_mailbox_id(session, account.account_id, mailbox),
     )
     acl = grants.AccessList(session.client, owner, account.incarnation, policy, dry_run=dry_run)
-    mode = "+" if is_send_only else "="
-    found = await acl.change(mailbox_id, grantee, letters, mode, send_as=send_as)
-    granted = Grant(mailbox_id=mailbox_id, grantee=found, rights=letters, send_as=send_as)
-    described = await reports.describe_grants(session.client, owner, [granted])
+    if subfolders:
+        granted = await acl.grant_subtree(mailbox_id, grantee, letters)
+    else:
+        mode = "+" if is_send_only else "="
+        found = await acl.change(mailbox_id, grantee, letters, mode, send_as=send_as)
+        granted = [Grant(mailbox_id=mailbox_id, grantee=found, rights=letters, send_as=send_as)]
+    described = await reports.describe_grants(session.client, owner, granted)
     _print_change(session, "granted", described, dry_run=dry_run)
 
 
@@ -132,6 +144,7 @@ async def revoke(
     owner: OwnerArgument,
     grantee: GranteeArgument,
     mailbox: MailboxOption = None,
+    subfolders: SubfoldersOption = False,
     domains: LocalDomainsOption = None,
     dry_run: DryRunOption = False,
 ) -> None:
@@ -144,6 +157,8 @@ async def revoke(
     """
     from mailraft.accounts.shares import grants, reports
 
+    if subfolders and mailbox is None:
+        raise SettingsError("--subfolders needs --mailbox", WHOLE_ACCOUNT_HINT)
     client, policy = session.client, await load_policy(session, domains, across_domains=True)
     account = await reports.get_named_account(client, owner, policy.domains)
     owner, mailbox_id = (
@@ -151,7 +166,11 @@ async def revoke(
         await _find_mailbox_id(session, account.account_id, mailbox),
     )
     acl = grants.AccessList(client, owner, account.incarnation, policy, dry_run=dry_run)
-    revoked = await reports.describe_grants(client, owner, await acl.revoke(grantee, mailbox_id))
+    if subfolders:
+        removed = await acl.revoke_subtree(mailbox_id, grantee)
+    else:
+        removed = await acl.revoke(grantee, mailbox_id)
+    revoked = await reports.describe_grants(client, owner, removed)
     _print_change(session, "revoked", revoked, dry_run=dry_run)
     print_warnings(await reports.describe_other_access(client, owner, mailbox_id, grantee, policy))
 

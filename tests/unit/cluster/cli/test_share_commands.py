@@ -127,3 +127,15 @@ def test_an_export_can_be_imported():
     run("group delete 'sales team' --yes")
     run("mail export alice out/dan --format maildir")
     assert not Path("out/dan/dovecot-acl").exists()
+
+
+def test_subfolders_are_granted_and_revoked():
+    """The option covers the whole subtree, and is refused without a mailbox."""
+    for path in ("Work", "Work/Old"):
+        run(f"mailbox create alice {path}")
+    change("share grant alice bob --mailbox Work --subfolders")
+    assert list_rights("alice") == {("Work", "bob"): "lr", ("Work/Old", "bob"): "lr"}
+    for verb in ("grant", "revoke"):
+        assert "needs --mailbox" in run_line(f"share {verb} alice bob --subfolders").stderr
+    assert len(change("share revoke alice bob --mailbox Work --subfolders")) == 2
+    assert not list_rights("alice")

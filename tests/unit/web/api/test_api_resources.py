@@ -194,3 +194,21 @@ async def test_requests_while_the_names_are_indexed(site, api, domain, monkeypat
         await api.send("POST", "/accounts", json={"id": f"new@{domain}"}),
     ):
         assert (reply.status, "still be indexing" in reply.text) == (503, True)
+
+
+async def test_a_share_can_include_subfolders(site, api, domain):
+    """POST, PATCH and DELETE cover the subtree on request, and POST replaces no rights in it."""
+    path = await create(api, "/accounts", id=f"ann@{domain}") + "/shares"
+    await site.store.create_account(f"bob@{domain}")
+    work = await site.store.create_mailbox(f"ann@{domain}", "Work")
+    await site.store.create_mailbox(f"ann@{domain}", "Old", parent_id=work.id)
+    await create(api, path, grantee="bob", mailbox="Work/Old")
+    body = {"grantee": "bob", "subfolders": True}
+    assert (await api.send("POST", path, json=body)).status == 422
+    body["mailbox"] = "Work"
+    assert (await api.send("POST", path, json=body | {"rights": "full"})).status == 409
+    share = await create(api, path, **body)
+    await api.send("PATCH", share, json={"rights": "lrs", "subfolders": True})
+    assert [each["rights"] for each in await list_all(api, path)] == ["lrs", "lrs"]
+    assert (await api.send("DELETE", f"{share}?subfolders=true")).status == 204
+    assert not await list_all(api, path)
