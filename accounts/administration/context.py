@@ -12,7 +12,12 @@ from mailraft.accounts.addresses.directory import RecipientLookup
 from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
-from mailraft.accounts.administration.errors import AdministrationError, NotPermittedError, StateConflictError
+from mailraft.accounts.administration.errors import (
+    AdministrationError,
+    NotPermittedError,
+    StateConflictError,
+)
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares.policy import SharingPolicy
@@ -40,6 +45,7 @@ class AdminContext:
     _: KW_ONLY
     policy: SharingPolicy = field(default_factory=SharingPolicy)
     delimiter: RecipientDelimiter = DEFAULT_DELIMITER
+    domain_table: DomainTable = field(default_factory=DomainTable)
     user: Account | None = None
     manages_admins: bool = False
     master_users: Sequence[str] = ()

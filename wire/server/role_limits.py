@@ -10,8 +10,10 @@ from typing import Any, Final
 
 from mailraft.v1 import document_pb2, mailbox_pb2
 from mailraft.wire import errors
+from mailraft.wire.name_search import WEB_ACCOUNT
 
 _WEB_PREFIX: Final = "web/"
+_DOMAINS_PREFIX: Final = "domains/"
 _QUEUE_PREFIX: Final = "queue/"
 _WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/")
 _WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/")
@@ -19,6 +21,8 @@ _WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/")
 
 def check_web_request(request: Any) -> None:
     """Raise MethodNotAllowedError if a request needs more rights than the web process has."""
+    if _concerns_only_domains(request):
+        return
     action = "read the content of these documents"
     match request:
         case document_pb2.GetDocumentsRequest():
@@ -40,9 +44,9 @@ def check_web_request(request: Any) -> None:
 
 
 def check_gateway_request(request: Any) -> None:
-    """Raise MethodNotAllowedError if a request changes a document of the web process.
+    """Raise MethodNotAllowedError if a request changes a domain or a record of the web process.
 
-    Those documents are authenticated, but a gateway could otherwise put back a revoked one.
+    Those records are authenticated, but a gateway could otherwise put back a revoked one.
     """
     if isinstance(request, document_pb2.WriteDocumentsRequest):
         changes = request.changes
@@ -54,6 +58,25 @@ def check_gateway_request(request: Any) -> None:
         raise errors.MethodNotAllowedError(
             f"the role gateway may not change the documents in {_WEB_PREFIX}"
         )
+    changes_domain = any(each.name.startswith(_DOMAINS_PREFIX) for each in changes)
+    if changes_domain and request.account_id == WEB_ACCOUNT:
+        raise errors.MethodNotAllowedError("the role gateway may not change domains")
+
+
+def _concerns_only_domains(request: Any) -> bool:
+    match request:
+        case document_pb2.GetDocumentsRequest():
+            names = list(request.names)
+        case document_pb2.ListDocumentsRequest():
+            names = [request.prefix]
+        case document_pb2.WriteDocumentsRequest():
+            names = [each.name for each in request.changes]
+        case _:
+            return False
+    # In any other account, documents with this prefix belong to an application.
+    return request.account_id == WEB_ACCOUNT and all(
+        each.startswith(_DOMAINS_PREFIX) for each in names
+    )
 
 
 def _is_queue_entry(name: str) -> bool:

@@ -1,0 +1,106 @@
+"""The records of domains and of the address policy, and the documents in which they are stored."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import KW_ONLY, asdict, dataclass, fields
+from typing import Any, Final, TypeVar
+
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
+from mailraft.v1 import document_pb2
+from mailraft.wire import errors
+from mailraft.wire.addresses import ascii_domain, is_valid_domain
+from mailraft.wire.name_search import WEB_ACCOUNT
+
+# Gateways and commands of 0.6.0 already hide this account. They would deliver mail to a new one.
+ACCOUNT: Final = WEB_ACCOUNT
+PREFIX: Final = "domains/"
+NAMES_PREFIX: Final = f"{PREFIX}names/"
+POLICY_DOCUMENT: Final = f"{PREFIX}policy"
+_NUMBER_MAX: Final = 2**63 - 1
+
+
+class DamagedDomainRecordError(errors.UnavailableError):
+    """A document does not hold a valid record. Mail is deferred until it has been replaced."""
+
+
+@dataclass(frozen=True, slots=True)
+class DomainRecord:
+    """A hosted domain. Its names are converted to lower-case A-labels. Raises ValueError.
+
+    A default quota of None leaves the choice to the cluster's default, and 0 means no quota. A
+    limit of None means no limit. `etag` is empty until the record has been stored.
+    """
+
+    name: str
+    _: KW_ONLY
+    suspended: bool = False
+    alias_of: str = ""
+    default_quota_bytes: int | None = None
+    default_quota_messages: int | None = None
+    max_accounts: int | None = None
+    max_aliases: int | None = None
+    max_quota_bytes: int | None = None  # This limits the quota of each account.
+    max_total_bytes: int | None = None  # This limits the storage of all accounts together.
+    etag: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "name", _normalize_domain(self.name))
+        if self.alias_of:
+            object.__setattr__(self, "alias_of", _normalize_domain(self.alias_of))
+        for name in _NUMBER_FIELDS:
+            number = getattr(self, name)
+            if number is not None and not 0 <= number <= _NUMBER_MAX:
+                raise ValueError(f"{name} must be between 0 and {_NUMBER_MAX}")
+
+
+_NUMBER_FIELDS: Final = tuple(each.name for each in fields(DomainRecord) if each.default is None)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AddressPolicy:
+    """The rules for addresses on which all processes must agree. Raises ValueError.
+
+    `local_domains` records the `domains` setting that `mailraft setup` or `mailraft up` has given
+    to the gateways, so that commands know it while no gateway runs.
+    """
+
+    recipient_delimiter: str = "+"
+    share_across_domains: bool = False
+    local_domains: tuple[str, ...] = ()
+    etag: str = ""
+
+    def __post_init__(self) -> None:
+        RecipientDelimiter(self.recipient_delimiter)
+        object.__setattr__(self, "local_domains", tuple(map(ascii_domain, self.local_domains)))
+
+
+Record = TypeVar("Record", DomainRecord, AddressPolicy)
+
+
+def encode_record(record: DomainRecord | AddressPolicy) -> bytes:
+    """Return the content of a record's document, which is a JSON object."""
+    values = asdict(record)
+    del values["etag"]
+    present = {name: value for name, value in values.items() if value is not None}
+    return json.dumps(present, separators=(",", ":")).encode()
+
+
+def decode_record(kind: type[Record], document: document_pb2.Document) -> Record:
+    """Return the record in a document, without the fields that a later release has added."""
+    try:
+        stored: dict[str, Any] = json.loads(document.content)
+        stored["etag"] = document.etag
+        known = {each.name: stored[each.name] for each in fields(kind) if each.name in stored}
+        return kind(**known)
+    except (AttributeError, TypeError, ValueError) as error:
+        raise DamagedDomainRecordError(
+            f"the document {document.name} of the account {ACCOUNT} is damaged: {error}"
+        ) from None
+
+
+def _normalize_domain(name: str) -> str:
+    encoded = ascii_domain(name)
+    if not is_valid_domain(encoded):
+        raise ValueError(f"{name!r} is not a valid domain name")
+    return encoded
