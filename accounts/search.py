@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
+import re
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.client import AsyncClient, Consistency
@@ -23,11 +24,12 @@ from mailraft.common.concurrency import run_concurrently
 from mailraft.router.core.map_refresh import REFRESH_INTERVAL_S
 from mailraft.v1 import account_pb2, login_pb2
 from mailraft.wire import errors, limits
-from mailraft.wire.name_search import DOMAINS_MAX, get_sort_key
+from mailraft.wire.name_search import DOMAINS_MAX, USAGE_VALUE_MAX, get_sort_key, get_usage_sort_key
 
 USER: Final = account_pb2.NAME_KIND_USER
 TEAM: Final = account_pb2.NAME_KIND_TEAM
 ALIAS: Final = account_pb2.NAME_KIND_ALIAS
+GROUP: Final = account_pb2.NAME_KIND_GROUP
 CONCURRENT_CALLS_MAX: Final = 64
 # The first search of a replica waits until its names are indexed.
 SEARCH_DEADLINE_S: Final = 30.0
@@ -38,6 +40,22 @@ TIMEOUT_MESSAGE: Final = (
 
 Item = TypeVar("Item")
 Kinds: TypeAlias = "Collection[account_pb2.NameKind.ValueType]"
+AccountOrder: TypeAlias = Literal["name", "size", "fullness"]
+_USAGE_ORDERS: Final = {
+    "name": account_pb2.USAGE_ORDER_UNSPECIFIED,
+    "size": account_pb2.USAGE_ORDER_BYTES,
+    "fullness": account_pb2.USAGE_ORDER_FULLNESS,
+}
+
+
+class UsageSelection(NamedTuple):
+    """The order of accounts, and the percentage of a quota that they must use to be listed."""
+
+    order: AccountOrder = "name"
+    min_percent: int = 0
+
+
+ANY_USAGE: Final = UsageSelection()
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +78,20 @@ async def search_accounts(
     kinds: Kinds = (USER, TEAM),
     after: str = "",
     limit: int = 50,
+    usage: UsageSelection = ANY_USAGE,
 ) -> NamePage[account_pb2.Account]:
-    """Return the matching accounts whose names follow `after`."""
-    page = await search_names(client, kinds, text, domains=domains, after=after, limit=limit)
+    """Return the matching accounts that follow `after`.
+
+    With `usage`, `after` must come from a page with the same selection, and nodes older than 0.7.0
+    cause FeatureNotEnabledError.
+    """
+    if usage == ANY_USAGE:
+        page = await search_names(client, kinds, text, domains=domains, after=after, limit=limit)
+    elif domains is not None and not domains:
+        page = NamePage([], "", 0)
+    else:
+        search = partial(client.search_names, kinds=kinds, text=text, domains=domains or ())
+        page = await _rank_names(client, search, usage, after, limit)
     return await _read_items(page, partial(client.get_account, consistency=Consistency.LEASE))
 
 
@@ -144,6 +173,36 @@ async def search_names(
     has_more = len(names) > limit or any(each.more for each in responses)
     total = sum(each.total for each in responses)
     return NamePage(names[:limit], names[limit - 1] if has_more else "", total)
+
+
+async def _rank_names(
+    client: AsyncClient,
+    search: Callable[..., Awaitable[account_pb2.SearchNamesResponse]],
+    usage: UsageSelection,
+    after: str,
+    limit: int,
+) -> NamePage[str]:
+    position = re.fullmatch(r"([0-9]{1,20}):(.*)", after or "0:", re.DOTALL)
+    if position is None or int(position[1]) > USAGE_VALUE_MAX:
+        raise errors.BadPageTokenError("the cursor does not belong to a list in this order")
+    query = account_pb2.UsageQuery(
+        order=_USAGE_ORDERS[usage.order],
+        min_percent=usage.min_percent,
+        after_value=int(position[1]),
+    )
+    search = partial(search, usage=query, after=position[2], limit=limit)
+    responses = await _query_all_shards(client, search)
+    if any(len(each.usage_values) != len(each.names) for each in responses):
+        raise errors.FeatureNotEnabledError("a search by usage requires nodes of 0.7.0 or newer")
+    rankings = (zip(each.usage_values, each.names, strict=True) for each in responses)
+    merged = heapq.merge(*rankings, key=lambda each: get_usage_sort_key(*each))
+    ranked = list(islice(merged, limit + 1))
+    next_after = ""
+    if len(ranked) > limit or any(each.more for each in responses):
+        last_value, last_name = ranked[limit - 1]
+        next_after = f"{last_value}:{last_name}"
+    total = sum(each.total for each in responses)
+    return NamePage([name for _, name in ranked[:limit]], next_after, total)
 
 
 async def _query_all_shards(

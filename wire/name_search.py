@@ -12,6 +12,7 @@ import idna
 from mailraft.wire.addresses import MailAddress, ascii_domain
 
 GROUP_ACCOUNT_PREFIX: Final = "$group:"
+_ANYONE_ACCOUNT: Final = f"{GROUP_ACCOUNT_PREFIX}anyone"
 WEB_ACCOUNT: Final = "$web"  # This account holds the tokens and links of the web process.
 TEAM_ATTRIBUTE: Final = "mailraft.team"
 FORWARD_ATTRIBUTE: Final = "mailraft.forward"
@@ -20,6 +21,8 @@ FORWARD_TIME_ATTRIBUTE: Final = "mailraft.forward.time_ms"
 DOMAIN_INTENT_USER: Final = "mailraft.rename"
 DOMAINS_MAX: Final = 1_000
 TEXT_MAX_BYTES: Final = 1_024
+FULLNESS_PER_PERCENT: Final = 10_000
+USAGE_VALUE_MAX: Final = 2**64 - 1
 
 
 def is_internal_account(account_id: str) -> bool:
@@ -30,6 +33,24 @@ def is_internal_account(account_id: str) -> bool:
 def is_hidden(name: str) -> bool:
     """Return whether an account or an alias holds records of mailraft instead of receiving mail."""
     return is_internal_account(name) or name.startswith(f"{DOMAIN_INTENT_USER}@")
+
+
+def is_group(account_id: str) -> bool:
+    """Return whether an account stands for a group of users, other than `anyone`."""
+    local_part = account_id.partition("@")[0]
+    return local_part.startswith(GROUP_ACCOUNT_PREFIX) and local_part != _ANYONE_ACCOUNT
+
+
+def compute_fullness(used_bytes: int, max_bytes: int, messages: int, max_messages: int) -> int:
+    """Return the used millionths of the quota that is nearer to its limit, or 0 without one."""
+    quotas = ((used_bytes, max_bytes), (messages, max_messages))
+    shares = [100 * FULLNESS_PER_PERCENT * used // limit for used, limit in quotas if limit]
+    return min(max(shares, default=0), USAGE_VALUE_MAX)
+
+
+def get_usage_sort_key(value: int, name: str) -> tuple[int, str, str]:
+    """Return the key that orders accounts by descending usage, and then by name."""
+    return -value, *get_sort_key(name)
 
 
 def fold_text(text: str) -> str:
@@ -49,6 +70,7 @@ def get_domain(name: str) -> str:
 
 def get_searched_text(name: str) -> str:
     """Return the folded name, with a line for each other encoding of an international domain."""
+    name = name.removeprefix(GROUP_ACCOUNT_PREFIX)
     folded = fold_text(name)
     if folded.isascii() and "xn--" not in folded:
         return folded

@@ -87,6 +87,7 @@ class AccountCalls(ClientBase):
         after: str = "",
         limit: int = 0,
         target_user: str | None = None,
+        usage: account_pb2.UsageQuery | None = None,
         **args: Unpack[ReadArgs],
     ) -> account_pb2.SearchNamesResponse:
         """Return the names of one shard's accounts or aliases that contain a text, in order.
@@ -103,6 +104,7 @@ class AccountCalls(ClientBase):
             after=after,
             limit=limit,
             target_user=target_user,
+            usage=usage,
         )
         response: account_pb2.SearchNamesResponse = await self._send(
             request, self._get_deadline_s(args)

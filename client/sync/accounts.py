@@ -90,6 +90,7 @@ class AccountCalls(ClientBase):
         after: str = "",
         limit: int = 0,
         target_user: str | None = None,
+        usage: account_pb2.UsageQuery | None = None,
         **args: Unpack[ReadArgs],
     ) -> account_pb2.SearchNamesResponse:
         """Return the names of one shard's accounts or aliases that contain a text, in order.
@@ -106,6 +107,7 @@ class AccountCalls(ClientBase):
             after=after,
             limit=limit,
             target_user=target_user,
+            usage=usage,
         )
         response: account_pb2.SearchNamesResponse = self._send(request, self._get_deadline_s(args))
         return response

@@ -15,7 +15,7 @@ from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.query_index.sorted_names import SortedNames
 from mailraft.node.query_index.target_holders import TargetHolders
-from mailraft.v1.account_pb2 import NAME_KIND_ALIAS, NAME_KIND_TEAM, NAME_KIND_USER
+from mailraft.v1.account_pb2 import NAME_KIND_ALIAS, NAME_KIND_GROUP, NAME_KIND_TEAM, NAME_KIND_USER
 from mailraft.wire import name_search
 from mailraft.wire.slots import compute_slot
 
@@ -92,10 +92,13 @@ class ShardNames:
             self._kinds[name] = new
 
     def _read_kind_and_targets(self, name: str) -> tuple[int | None, Sequence[str]]:
-        if name_search.is_hidden(name) or compute_slot(name) not in self.slots:
+        is_group = name_search.is_group(name)
+        if (name_search.is_hidden(name) and not is_group) or compute_slot(name) not in self.slots:
             return None, ()
         # Unlike get(), this does not evict the rows that deliveries need from the view's cache.
         [stored] = self.view.get_many([keys.account_record(account_key_prefix(name))])
+        if is_group:
+            return (None if stored is None else NAME_KIND_GROUP), ()
         if stored is None:
             if not logins.has_alias(self.view, name):
                 return None, ()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 
 from mailraft.node.common.interfaces import Effect
 from mailraft.node.query_index.shard_names import ShardNames
+from mailraft.node.query_index.usage_ranking import UsageRanking
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
@@ -16,7 +17,8 @@ from mailraft.v1 import account_pb2 as pb
 from mailraft.wire import errors, limits, name_search
 from mailraft.wire.addresses import ascii_domain
 
-_KINDS = frozenset({pb.NAME_KIND_USER, pb.NAME_KIND_TEAM, pb.NAME_KIND_ALIAS})
+_ACCOUNT_KINDS = frozenset({pb.NAME_KIND_USER, pb.NAME_KIND_TEAM})
+_KINDS = _ACCOUNT_KINDS | {pb.NAME_KIND_ALIAS, pb.NAME_KIND_GROUP}
 
 
 class NameSearchHandler:
@@ -49,11 +51,20 @@ class NameSearchHandler:
             if call.node.now_s() >= call.deadline_s:
                 raise errors.DeadlineExceededError("the names are still being indexed; try again")
             await time_slice.yield_if_expired()
-        if request.HasField("target_user"):
-            matches = [index.find_holders(kinds, request.target_user, request.after)]
+        values: list[int] = []
+        matches: Iterable[str]
+        if request.HasField("usage"):
+            ranking = UsageRanking(request.usage, request.after, limit + 1)
+            for _ in ranking.scan(index.view, lists, text):
+                await self._pause_scan(replica, index, call, time_slice)
+            matches = ranking.names
+            values = ranking.values
+        elif request.HasField("target_user"):
+            matches = index.find_holders(kinds, request.target_user, request.after)
         else:
-            matches = [each.search(text, request.after) for each in lists]
-        names = list(islice(heapq.merge(*matches, key=name_search.get_sort_key), limit + 1))
+            searches = (each.search(text, request.after) for each in lists)
+            matches = heapq.merge(*searches, key=name_search.get_sort_key)
+        names = list(islice(matches, limit + 1))
         served = read_levels.make_served(replica, point, call)
         served.index = replica.applied_index
         return pb.SearchNamesResponse(
@@ -62,7 +73,17 @@ class NameSearchHandler:
             more=len(names) > limit,
             total=sum(map(len, lists)),
             used_domains=sorted(each for each in domains if index.select(kinds, [each])),
+            usage_values=values[:limit],
         )
+
+    async def _pause_scan(
+        self, replica: Replica, index: ShardNames, call: HandlerCall, time_slice: CallTimeSlice
+    ) -> None:
+        await time_slice.yield_if_expired()
+        if self._open_index(replica, call) is not index:
+            raise errors.StaleRouteError("a snapshot or a split has changed the shard; try again")
+        if call.node.now_s() >= call.deadline_s:
+            raise errors.DeadlineExceededError("the accounts could not be read in time")
 
     def _open_index(self, replica: Replica, call: HandlerCall) -> ShardNames:
         if replica.stopped:
@@ -111,7 +132,9 @@ def _validate(request: pb.SearchNamesRequest) -> None:
             "must be empty because a state token applies to a single account",
         )
     if not request.kinds or not _KINDS.issuperset(request.kinds):
-        raise validate.bad_field_error("kinds", "must contain one or more of: USER, TEAM, ALIAS")
+        raise validate.bad_field_error(
+            "kinds", "must contain one or more of: USER, TEAM, ALIAS, GROUP"
+        )
     if len(request.domains) > name_search.DOMAINS_MAX:
         raise validate.bad_field_error(
             "domains", f"must contain at most {name_search.DOMAINS_MAX} domains"
@@ -122,3 +145,10 @@ def _validate(request: pb.SearchNamesRequest) -> None:
     validate.check_size(request.after, "after", limits.ACCOUNT_ID_MAX_BYTES, minimum=0)
     if request.HasField("target_user") and (request.text or request.domains):
         raise validate.bad_field_error("target_user", "cannot be combined with text or domains")
+    if request.HasField("usage"):
+        if request.HasField("target_user") or not _ACCOUNT_KINDS.issuperset(request.kinds):
+            raise validate.bad_field_error(
+                "usage", "requires the kinds USER or TEAM, and cannot be combined with target_user"
+            )
+        if request.usage.order not in pb.UsageOrder.values():
+            raise validate.bad_field_error("usage.order", "is not a known order")

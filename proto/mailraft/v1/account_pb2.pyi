@@ -34,6 +34,8 @@ class _NameKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NameKind.Val
     NAME_KIND_TEAM: _NameKind.ValueType  # 2
     """An account with the attribute mailraft.team."""
     NAME_KIND_ALIAS: _NameKind.ValueType  # 3
+    NAME_KIND_GROUP: _NameKind.ValueType  # 4
+    """A group, which is returned as the id of its account. Nodes older than 0.7.0 reject this kind."""
 
 class NameKind(_NameKind, metaclass=_NameKindEnumTypeWrapper):
     """What a name stands for."""
@@ -44,7 +46,33 @@ NAME_KIND_USER: NameKind.ValueType  # 1
 NAME_KIND_TEAM: NameKind.ValueType  # 2
 """An account with the attribute mailraft.team."""
 NAME_KIND_ALIAS: NameKind.ValueType  # 3
+NAME_KIND_GROUP: NameKind.ValueType  # 4
+"""A group, which is returned as the id of its account. Nodes older than 0.7.0 reject this kind."""
 Global___NameKind: _TypeAlias = NameKind  # noqa: Y015
+
+class _UsageOrder:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _UsageOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UsageOrder.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    USAGE_ORDER_UNSPECIFIED: _UsageOrder.ValueType  # 0
+    """The value of every account is 0."""
+    USAGE_ORDER_BYTES: _UsageOrder.ValueType  # 1
+    """The total size of the messages."""
+    USAGE_ORDER_FULLNESS: _UsageOrder.ValueType  # 2
+    """The used millionths of the quota of bytes or of messages, whichever is more. 0 without a quota."""
+
+class UsageOrder(_UsageOrder, metaclass=_UsageOrderEnumTypeWrapper):
+    """The value by which accounts are sorted, in descending order. Equal values are sorted by name."""
+
+USAGE_ORDER_UNSPECIFIED: UsageOrder.ValueType  # 0
+"""The value of every account is 0."""
+USAGE_ORDER_BYTES: UsageOrder.ValueType  # 1
+"""The total size of the messages."""
+USAGE_ORDER_FULLNESS: UsageOrder.ValueType  # 2
+"""The used millionths of the quota of bytes or of messages, whichever is more. 0 without a quota."""
+Global___UsageOrder: _TypeAlias = UsageOrder  # noqa: Y015
 
 @_typing.final
 class Account(_message.Message):
@@ -453,6 +481,35 @@ class ListAccountsResponse(_message.Message):
 Global___ListAccountsResponse: _TypeAlias = ListAccountsResponse  # noqa: Y015
 
 @_typing.final
+class UsageQuery(_message.Message):
+    """Selects and sorts accounts by their usage. The node reads each account whose name matches."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ORDER_FIELD_NUMBER: _builtins.int
+    MIN_PERCENT_FIELD_NUMBER: _builtins.int
+    AFTER_VALUE_FIELD_NUMBER: _builtins.int
+    order: Global___UsageOrder.ValueType
+    min_percent: _builtins.int
+    """Returns only the accounts that use at least this percentage of one of their quotas."""
+    after_value: _builtins.int
+    """The value that was returned for the name in `after`."""
+    def __init__(
+        self,
+        *,
+        order: Global___UsageOrder.ValueType = ...,
+        min_percent: _builtins.int = ...,
+        after_value: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_value", b"after_value", "min_percent", b"min_percent", "order", b"order"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageQuery: _TypeAlias = UsageQuery  # noqa: Y015
+
+@_typing.final
 class SearchNamesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -464,6 +521,7 @@ class SearchNamesRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     TARGET_USER_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     text: _builtins.str
     """Returns only the names that contain this text, in any letter case. An international domain
@@ -492,6 +550,10 @@ class SearchNamesRequest(_message.Message):
         the names without a domain.
         """
 
+    @_builtins.property
+    def usage(self) -> Global___UsageQuery:
+        """If present, `kinds` may contain only USER and TEAM, and `target_user` must be absent."""
+
     def __init__(
         self,
         *,
@@ -503,10 +565,11 @@ class SearchNamesRequest(_message.Message):
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
         target_user: _builtins.str | None = ...,
+        usage: Global___UsageQuery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "read_options", b"read_options", "target_user", b"target_user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "read_options", b"read_options", "target_user", b"target_user", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "after", b"after", "domains", b"domains", "kinds", b"kinds", "limit", b"limit", "read_options", b"read_options", "shard", b"shard", "target_user", b"target_user", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "after", b"after", "domains", b"domains", "kinds", b"kinds", "limit", b"limit", "read_options", b"read_options", "shard", b"shard", "target_user", b"target_user", "text", b"text", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__target_user: _TypeAlias = _typing.Literal["target_user"]  # noqa: Y015
     _WhichOneofArgType__target_user: _TypeAlias = _typing.Literal["_target_user", b"_target_user"]  # noqa: Y015
@@ -523,6 +586,7 @@ class SearchNamesResponse(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     USED_DOMAINS_FIELD_NUMBER: _builtins.int
+    USAGE_VALUES_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """True if more names match."""
     total: _builtins.int
@@ -537,6 +601,12 @@ class SearchNamesResponse(_message.Message):
     def used_domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those of the requested domains that have such a name, in lower-case ASCII."""
 
+    @_builtins.property
+    def usage_values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """With `usage`, the value of each name, which then determines the order. It is empty if the node
+        is older than 0.7.0, and has therefore ignored `usage`.
+        """
+
     def __init__(
         self,
         *,
@@ -545,10 +615,11 @@ class SearchNamesResponse(_message.Message):
         more: _builtins.bool = ...,
         total: _builtins.int = ...,
         used_domains: _abc.Iterable[_builtins.str] | None = ...,
+        usage_values: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "names", b"names", "served", b"served", "total", b"total", "used_domains", b"used_domains"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "names", b"names", "served", b"served", "total", b"total", "usage_values", b"usage_values", "used_domains", b"used_domains"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
