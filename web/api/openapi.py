@@ -23,6 +23,8 @@ _PATH_PARAMETERS: Final = {
     "account": ("The id of the account, in any letter case.", "alice@example.org"),
     "alias": ("The name of the alias, in any letter case.", "info@example.org"),
     "device": ("The name of the device password.", "Work phone"),
+    "group": ("The name of the group, in any letter case.", "sales@example.org"),
+    "member": ("The id of the member's account, in any letter case.", "bob@example.org"),
     "mailbox": ("The id of the mailbox.", ""),
     "share": ("The id of the share.", ""),
 }

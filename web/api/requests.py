@@ -53,7 +53,7 @@ class PageQuery(RequestModel):
 
 
 class NameQuery(PageQuery):
-    """A search for accounts or aliases."""
+    """A search for accounts, aliases or groups."""
 
     search: str = Field(default="", max_length=255)
     """Return only names that contain this text, in any letter case."""
@@ -180,3 +180,21 @@ class ShareDeleteQuery(RequestModel):
 
     subfolders: Annotated[bool, BeforeValidator(_parse_boolean)] = False
     """Whether the grantee also loses the shares of all subfolders of the mailbox."""
+
+
+class GroupCreate(RequestModel):
+    """A new group."""
+
+    name: _Name = Field(examples=["sales@example.org"])
+    """The name with its domain. It is stored in lower case, and is not a mail address."""
+    members: list[_Name] = Field(default_factory=list, max_length=NEW_MEMBERS_MAX)
+    """The users who are its first members."""
+    external: bool = False
+    """Whether the members come from LDAP or from the login hook."""
+
+
+class GroupMemberCreate(RequestModel):
+    """A new member of a group."""
+
+    id: _Name = Field(examples=["bob@example.org"])
+    """The id or an address of the user's account."""

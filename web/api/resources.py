@@ -175,6 +175,38 @@ class SharePageResource(PageResource):
     """The shares in the order of their ids."""
 
 
+class GroupResource(ResourceModel):
+    """A set of users that can be the grantee of a share, as `group:NAME`."""
+
+    name: str = Field(examples=["sales@example.org"])
+    """The name of the group, which is not a mail address."""
+    external: bool
+    """Whether the members come from LDAP or from the login hook."""
+    created_at: datetime
+    """The time at which the group was created."""
+
+
+class GroupPageResource(PageResource):
+    """One page of groups."""
+
+    items: list[GroupResource]
+    """The groups in alphabetical order."""
+
+
+class GroupMemberResource(ResourceModel):
+    """A user who is in a group."""
+
+    id: str = Field(examples=["bob@example.org"])
+    """The id of the user's account."""
+
+
+class GroupMemberPageResource(PageResource):
+    """One page of the members of a group."""
+
+    items: list[GroupMemberResource]
+    """The members in the order of their ids."""
+
+
 class FieldProblemResource(ResourceModel):
     """The problem with one part of a request."""
 

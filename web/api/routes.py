@@ -12,13 +12,14 @@ from aiohttp import web
 
 from mailraft.accounts.administration.aliases import compute_etag, get_alias
 from mailraft.accounts.administration.errors import AdministrationError
+from mailraft.accounts.administration.groups import build_account_id, get_group
 from mailraft.client import errors
 from mailraft.common.errors import ClusterError
-from mailraft.web.api import accounts, aliases, mailboxes, parsing, passwords, shares
+from mailraft.web.api import accounts, aliases, groups, mailboxes, parsing, passwords, shares
 from mailraft.web.api.idempotency import RequestAttempt, run_once
 from mailraft.web.api.openapi import build_document
 from mailraft.web.api.operations import BASE_PATH, ApiCall, ApiOperation, ApiResult, format_etag
-from mailraft.web.api.requests import AccountCreate, AliasCreate, RequestModel
+from mailraft.web.api.requests import AccountCreate, AliasCreate, GroupCreate, RequestModel
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import WebError, convert_error
 from mailraft.web.core.routes import RouteAccess, WebRoutes
@@ -26,7 +27,7 @@ from mailraft.wire.addresses import fold
 
 OPERATIONS: Final[list[ApiOperation]] = [
     each
-    for module in (accounts, passwords, aliases, shares, mailboxes)
+    for module in (accounts, passwords, aliases, groups, shares, mailboxes)
     for each in module.OPERATIONS
 ]
 ROUTES: Final = WebRoutes()
@@ -58,7 +59,7 @@ async def _serve(operation: ApiOperation, context: WebContext) -> web.Response:
 
 
 async def _identify_target(call: ApiCall) -> dict[str, str]:
-    """Return the name and version of the account or alias in the path, if there is one."""
+    """Return the name and version of the account, alias or group in the path, if there is one."""
     with suppress(errors.NotFoundError):
         if "account" in call.path:
             account = await call.admin.find_account(call.path["account"])
@@ -66,6 +67,9 @@ async def _identify_target(call: ApiCall) -> dict[str, str]:
         if "alias" in call.path:
             alias = await get_alias(call.admin, call.path["alias"])
             return {"name": alias.name, "etag": compute_etag(alias)}
+        if "group" in call.path:
+            group = await get_group(call.admin, call.path["group"])
+            return {"name": group.account_id, "incarnation": group.incarnation}
     return {}
 
 
@@ -73,6 +77,10 @@ def _get_requested_name(call: ApiCall, body: RequestModel | None) -> str:
     match body:
         case AccountCreate(id=name) | AliasCreate(name=name):
             return fold(name)
+        case GroupCreate(name=name):
+            return build_account_id(name)
+        case _ if "group" in call.path:
+            return build_account_id(call.path["group"])
         case _:
             return fold(call.path.get("account") or call.path["alias"])
 
@@ -86,6 +94,12 @@ def _bind_to_target(operation: ApiOperation, call: ApiCall, attempt: RequestAtte
             raise errors.AccountNotFoundError(f"there is no account {call.path['account']!r}")
         admin = call.admin.for_incarnation(target["name"], target["incarnation"])
         return replace(call, admin=admin, path={**call.path, "account": target["name"]})
+    if "group" in call.path:
+        if not target:
+            raise errors.NotFoundError(f"there is no group {call.path['group']!r}")
+        return replace(
+            call, admin=call.admin.for_incarnation(target["name"], target["incarnation"])
+        )
     if operation.method == "DELETE" and attempt.is_resumed and call.if_match in (None, ("*",)):
         return replace(call, if_match=(format_etag(target.get("etag", "")),))
     return call

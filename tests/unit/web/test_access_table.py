@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 import pytest_asyncio
 
-from mailraft.accounts.administration import locks, shares
+from mailraft.accounts.administration import groups, locks, shares
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.shares.policy import SharingPolicy
@@ -42,6 +42,8 @@ from web_samples import add_deleted_mail, add_queued_mail, build_report
 from web_site import PASSWORD, WEB_KEY, run_web_site
 
 OWN_DOMAIN, OTHER_DOMAIN = AdminAuthority(("example.org",)), AdminAuthority(("example.net",))
+# A request with one of these placeholders changes that name instead of the account.
+OTHER_NAMES = ("new", "alias", "team", "group")
 PLACEHOLDER = re.compile(r"\{(\w+)\}")
 
 
@@ -98,7 +100,7 @@ class AccessTable:
     async def add_object(self, kind, account):  # noqa: C901
         store, name = self.store, f"{kind}-{account}"
         match kind:
-            case "account":
+            case "account" | "member":
                 name = account
             case "search":
                 name = account.partition("@")[0]
@@ -108,6 +110,8 @@ class AccessTable:
                 await store.set_alias(name, [account])
             case "team":
                 await create_team(store, name, [account], SharingPolicy())
+            case "group":
+                await groups.create_group(AdminContext(store, GLOBAL_AUTHORITY), name, [account])
             case "device":
                 await store.set_password(account, hashes.hash_password("device"), name=name)
             case "disabled":
@@ -212,7 +216,7 @@ async def check_forbidden_changes(table, route, objects):
     if route.method != "GET" and not route.path.startswith(("/api/", "/roundcube/")):
         reply = await table.send(route, min(case.allowed), objects, with_csrf_token=False)
         assert (reply.status, table.writes) == (403, [])
-    if case.allowed in (OWN_ADMINS, OWN_TOKENS) and not objects.keys() & {"new", "alias", "team"}:
+    if case.allowed in (OWN_ADMINS, OWN_TOKENS) and objects.keys().isdisjoint(OTHER_NAMES):
         await table.add_object("admin", objects["account"])
         for kind in case.allowed - GLOBAL_ADMINS:
             reply = await table.send(route, kind, objects)
@@ -237,7 +241,9 @@ async def change(table, route, kind):
     author, _ = await table.get_caller(kind)
     is_personal = route.path.startswith("/account/") or route.path.endswith(("/code", "-factor"))
     objects = await table.add_objects(route, author if is_personal else "")
-    affected = next(objects[e] for e in ("new", "alias", "team", "account") if e in objects)
+    affected = next(objects[e] for e in (*OTHER_NAMES, "account") if e in objects)
+    if "/groups" in route.path:
+        affected = groups.build_account_id(affected)
     reply = await table.send(route, kind, objects | ({"account": COLLEAGUE} if is_personal else {}))
     assert reply.status < 400, (kind, reply.text)
     is_login = route.path.startswith(("/login", "/logout"))
