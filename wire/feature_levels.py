@@ -104,6 +104,8 @@ NODE_WEIGHTS = 6
 EARLY_PURGE = 6
 # A shard records the jumps of its clock, and can rewind it.
 CLOCK_JUMPS = 6
+# An alias can be set or deleted on the condition that it has not changed.
+ALIAS_ETAGS = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -233,6 +235,9 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.Command.update_name_pointers": NAME_POINTERS,
         "mailraft.internal.v1.CreateAccount.pointer_round": NAME_POINTERS,
         "mailraft.internal.v1.SetAlias.pointer_round": NAME_POINTERS,
+        "mailraft.internal.v1.SetAlias.if_etag": ALIAS_ETAGS,
+        "mailraft.internal.v1.SetAlias.if_absent": ALIAS_ETAGS,
+        "mailraft.internal.v1.SetAlias.keep_created_time": ALIAS_ETAGS,
         "mailraft.internal.v1.NamePointersRecord": NAME_POINTERS,
         "mailraft.internal.v1.NamePointerService.WritePointers": NAME_POINTERS,
         "mailraft.internal.v1.NamePointerService.ScanNames": NAME_POINTERS,

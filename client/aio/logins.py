@@ -10,7 +10,7 @@ from mailraft.client.aio.base import ClientBase
 from mailraft.client.alias_listing import AliasListing
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
 from mailraft.v1 import cluster_pb2, common_pb2, login_pb2
-from mailraft.wire import feature_levels
+from mailraft.wire import errors, feature_levels
 
 
 def _default_to_linearizable(args: ReadArgs) -> ReadArgs:
@@ -135,19 +135,54 @@ class LoginCalls(ClientBase):
         )
         await self._send(request, self._get_deadline_s(args))
 
-    async def set_alias(self, name: str, targets: Sequence[str], **args: Unpack[WriteArgs]) -> None:
+    async def set_alias(
+        self,
+        name: str,
+        targets: Sequence[str],
+        *,
+        etag: str | None = None,
+        if_absent: bool = False,
+        keep_created_time: bool = False,
+        **args: Unpack[WriteArgs],
+    ) -> None:
         """Create or replace an alias.
 
-        Its targets are accounts, other aliases or external addresses.
+        Its targets are accounts, other aliases or external addresses. With `etag`, the alias must
+        be unchanged, and with `if_absent` it must not exist. Both need feature level 6. Add
+        `keep_created_time` to `etag` when you only remove targets, so that no remaining target is
+        connected to a new account with the name of a deleted one.
 
-        Raises AccountExistsError if an account has the same name.
+        Raises EtagMismatchError, or AccountExistsError if an account has the same name.
         """
-        request = login_pb2.SetAliasRequest(account_id=name, targets=targets)
+        await self._check_alias_etag(etag, args)
+        if if_absent or keep_created_time:
+            await self._require_feature_level(feature_levels.ALIAS_ETAGS, args)
+        request = login_pb2.SetAliasRequest(
+            account_id=name,
+            targets=targets,
+            etag=etag,
+            if_absent=if_absent,
+            keep_created_time=keep_created_time,
+        )
         await self._write_by_name(request, args)
 
-    async def delete_alias(self, name: str, **args: Unpack[WriteArgs]) -> None:
-        """Delete an alias. Raises AliasNotFoundError."""
-        await self._write_by_name(login_pb2.DeleteAliasRequest(account_id=name), args)
+    async def delete_alias(
+        self, name: str, *, etag: str | None = None, **args: Unpack[WriteArgs]
+    ) -> None:
+        """Delete an alias. With `etag`, which needs feature level 6, it must be unchanged.
+
+        Raises AliasNotFoundError or EtagMismatchError.
+        """
+        await self._check_alias_etag(etag, args)
+        await self._write_by_name(login_pb2.DeleteAliasRequest(account_id=name, etag=etag), args)
+
+    async def _check_alias_etag(self, etag: str | None, args: WriteArgs) -> None:
+        """Refuse an etag that a node would ignore."""
+        if etag is None:
+            return
+        await self._require_feature_level(feature_levels.ALIAS_ETAGS, args)
+        if not etag:
+            raise errors.EtagMismatchError("the etag is empty; read the alias again")
 
     async def get_alias(self, name: str, *, deadline_s: float | None = None) -> login_pb2.Alias:
         """Return an alias with its targets. Raises AliasNotFoundError."""

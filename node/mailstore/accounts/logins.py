@@ -22,6 +22,7 @@ from mailraft.node.mailstore.accounts.account_change import (
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
+from mailraft.wire.alias_etags import compute_alias_etag
 from mailraft.wire.slots import compute_slot
 
 
@@ -89,21 +90,40 @@ def record_login(context: CommandContext, command: command_pb2.Command) -> comma
 def set_alias(context: CommandContext, command: command_pb2.SetAlias) -> command_pb2.Reply:
     """Set the targets of an alias, or delete the alias if the command has no targets."""
     txn, key = context.txn, alias_key(command.account_id)
+    stored = txn.read(key, record_pb2.AliasRecord)
     if not command.targets:
-        if txn.get(key) is None:
+        if stored is None:
             raise MailstoreError(error_pb2.ERROR_REASON_ALIAS_NOT_FOUND, "no such alias")
+        _check_precondition(command, stored)
         txn.delete(key)
         return _make_reply()
     if txn.get(keys.account_record(account_key_prefix(command.account_id))) is not None:
         raise MailstoreError(
             error_pb2.ERROR_REASON_ACCOUNT_EXISTS, "an account with this name already exists"
         )
+    _check_precondition(command, stored)
     name_pointers.check_round(context, command.pointer_round)
-    put_alias(context, command.account_id, command.targets)
+    created_ms = stored.created_ms if stored is not None and command.keep_created_time else 0
+    put_alias(context, command.account_id, command.targets, created_ms)
     return _make_reply()
 
 
-def put_alias(context: CommandContext, name: str, targets: Sequence[str]) -> None:
+def _check_precondition(
+    command: command_pb2.SetAlias, stored: record_pb2.AliasRecord | None
+) -> None:
+    if command.if_absent and stored is not None:
+        raise MailstoreError(error_pb2.ERROR_REASON_ETAG_MISMATCH, "the alias already exists")
+    if not command.if_etag:
+        return
+    if stored is None or compute_alias_etag(stored.targets, stored.created_ms) != command.if_etag:
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_ETAG_MISMATCH, "the alias has changed since it was read"
+        )
+
+
+def put_alias(
+    context: CommandContext, name: str, targets: Sequence[str], created_ms: int = 0
+) -> None:
     """Store an alias. The caller must ensure that no account has the same name."""
     if len(targets) > rules.ALIAS_TARGETS_MAX:
         raise limit_reached_error("targets per alias", rules.ALIAS_TARGETS_MAX)
@@ -111,7 +131,9 @@ def put_alias(context: CommandContext, name: str, targets: Sequence[str]) -> Non
         raise bad_field_error(
             f"targets: each target must be at most {rules.ALIAS_TARGET_MAX_BYTES} bytes long"
         )
-    record = record_pb2.AliasRecord(format=rules.FORMAT, targets=targets, created_ms=context.now_ms)
+    record = record_pb2.AliasRecord(
+        format=rules.FORMAT, targets=targets, created_ms=created_ms or context.now_ms
+    )
     context.txn.put(alias_key(name), record)
 
 

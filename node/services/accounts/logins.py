@@ -24,6 +24,7 @@ from mailraft.passwords import hashes as passwords
 from mailraft.v1 import common_pb2
 from mailraft.v1 import login_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits, tokens
+from mailraft.wire.alias_etags import ETAG_MAX_BYTES, compute_alias_etag
 
 # Verifying a password is expensive in CPU time and memory, so checks run one at a time and their
 # queue is bounded.
@@ -249,7 +250,18 @@ async def SetAlias(request: pb.SetAliasRequest, call: HandlerCall) -> pb.SetAlia
         raise validate.bad_field_error(
             "write_options.if_in_state", "must be empty because an alias has no state token"
         )
-    action = command_pb2.SetAlias(account_id=request.account_id, targets=targets)
+    validate.check_size(request.etag, "etag", ETAG_MAX_BYTES, minimum=0)
+    if request.if_absent and request.etag:
+        raise validate.bad_field_error("if_absent", "cannot be combined with etag")
+    if request.keep_created_time and not request.etag:
+        raise validate.bad_field_error("keep_created_time", "requires etag")
+    action = command_pb2.SetAlias(
+        account_id=request.account_id,
+        targets=targets,
+        if_etag=request.etag,
+        if_absent=request.if_absent,
+        keep_created_time=request.keep_created_time,
+    )
     # The round is not part of the fingerprint, because it may change before a retry.
     fingerprint = mutations.fingerprint_action("set_alias", action)
     action.pointer_round = await prepare_name(call.node, request.account_id, call.deadline_s)
@@ -265,7 +277,8 @@ async def DeleteAlias(request: pb.DeleteAliasRequest, call: HandlerCall) -> pb.D
         raise validate.bad_field_error(
             "write_options.if_in_state", "must be empty because an alias has no state token"
         )
-    action = command_pb2.SetAlias(account_id=request.account_id)
+    validate.check_size(request.etag, "etag", ETAG_MAX_BYTES, minimum=0)
+    action = command_pb2.SetAlias(account_id=request.account_id, if_etag=request.etag)
     result = await mutations.commit_action(request, call, "set_alias", action)
     return pb.DeleteAliasResponse(served=result.served)
 
@@ -274,7 +287,7 @@ async def GetAlias(request: pb.GetAliasRequest, call: HandlerCall) -> pb.GetAlia
     validate.check_account_id(request.account_id)
     view, served = await read_shard_for_name(request, call)
     record = logins.get_alias(view, request.account_id)
-    return pb.GetAliasResponse(served=served, alias=to_alias(request.account_id, record))
+    return pb.GetAliasResponse(served=served, alias=to_alias(request.account_id, record, call))
 
 
 async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.ListAliasesResponse:
@@ -292,7 +305,7 @@ async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.L
     for key, name, record in logins.scan_aliases(
         view, after, validate.resolve_page_size(request.page_size), slots
     ):
-        alias = to_alias(name, record)
+        alias = to_alias(name, record, call)
         if not budget.take(alias.ByteSize()):
             break
         response.aliases.append(alias)
@@ -325,5 +338,9 @@ async def _read_replica(
     return point.view, read_levels.make_served(replica, point, call)
 
 
-def to_alias(name: str, record: record_pb2.AliasRecord) -> pb.Alias:
-    return pb.Alias(name=name, targets=record.targets, created_time_ms=record.created_ms)
+def to_alias(name: str, record: record_pb2.AliasRecord, call: HandlerCall) -> pb.Alias:
+    alias = pb.Alias(name=name, targets=record.targets, created_time_ms=record.created_ms)
+    # A caller must not get an etag that an older leader would ignore.
+    if call.node.cluster.feature_level >= feature_levels.ALIAS_ETAGS:
+        alias.etag = compute_alias_etag(record.targets, record.created_ms)
+    return alias

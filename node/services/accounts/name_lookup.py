@@ -43,7 +43,7 @@ class NameLookupHandler:
         else:
             response.deleted_time_ms = queries.deletion_time_ms(view, name)
             if logins.has_alias(view, name):
-                response.alias.CopyFrom(to_alias(name, logins.get_alias(view, name)))
+                response.alias.CopyFrom(to_alias(name, logins.get_alias(view, name), call))
         of_name = list_spellings(view, name, name, SPELLINGS_MAX + 1)
         of_address = list_spellings(view, name, address, SPELLINGS_MAX + 1) if address else []
         response.name_spellings.extend(of_name[:SPELLINGS_MAX])

@@ -56,8 +56,16 @@ class Alias(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
     CREATED_TIME_MS_FIELD_NUMBER: _builtins.int
+    ETAG_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     created_time_ms: _builtins.int
+    """When the targets were set. Gateways ignore a target whose account has been deleted and created
+    again since then.
+    """
+    etag: _builtins.str
+    """Changes with the targets and with their time. It is empty below feature level 6, at which some
+    nodes may not know preconditions.
+    """
     @_builtins.property
     def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Account IDs, other aliases or external addresses. The caller that resolves the alias interprets
@@ -70,10 +78,11 @@ class Alias(_message.Message):
         name: _builtins.str = ...,
         targets: _abc.Iterable[_builtins.str] | None = ...,
         created_time_ms: _builtins.int = ...,
+        etag: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_time_ms", b"created_time_ms", "name", b"name", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_time_ms", b"created_time_ms", "etag", b"etag", "name", b"name", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -607,9 +616,22 @@ class SetAliasRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
+    ETAG_FIELD_NUMBER: _builtins.int
+    IF_ABSENT_FIELD_NUMBER: _builtins.int
+    KEEP_CREATED_TIME_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """The name of the alias. It is stored in the shard that an account with this ID would have."""
     request_id: _builtins.bytes
+    etag: _builtins.str
+    """If set, the call fails with ETAG_MISMATCH unless the alias exists and has this etag."""
+    if_absent: _builtins.bool
+    """If true, the call fails with ETAG_MISMATCH if the alias exists. It excludes `etag`. Check first
+    that the cluster has feature level 6, because nodes before 0.7.0 do not know this field.
+    """
+    keep_created_time: _builtins.bool
+    """Keeps Alias.created_time_ms, so that removing one target does not connect the others to new
+    accounts with their names. It requires `etag`.
+    """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     @_builtins.property
@@ -623,10 +645,13 @@ class SetAliasRequest(_message.Message):
         request_id: _builtins.bytes = ...,
         write_options: _common_pb2.WriteOptions | None = ...,
         targets: _abc.Iterable[_builtins.str] | None = ...,
+        etag: _builtins.str = ...,
+        if_absent: _builtins.bool = ...,
+        keep_created_time: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "request_id", b"request_id", "targets", b"targets", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "etag", b"etag", "if_absent", b"if_absent", "keep_created_time", b"keep_created_time", "request_id", b"request_id", "targets", b"targets", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -659,9 +684,12 @@ class DeleteAliasRequest(_message.Message):
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     WRITE_OPTIONS_FIELD_NUMBER: _builtins.int
+    ETAG_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """The name of the alias."""
     request_id: _builtins.bytes
+    etag: _builtins.str
+    """If set, the call fails with ETAG_MISMATCH if the alias has another etag."""
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
     def __init__(
@@ -670,10 +698,11 @@ class DeleteAliasRequest(_message.Message):
         account_id: _builtins.str = ...,
         request_id: _builtins.bytes = ...,
         write_options: _common_pb2.WriteOptions | None = ...,
+        etag: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "etag", b"etag", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -185,14 +185,15 @@ class LoginServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetAlias(self, request, context):
-        """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name.
+        """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name,
+        ETAG_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteAlias(self, request, context):
-        """Deletes an alias. Errors: ALIAS_NOT_FOUND.
+        """Deletes an alias. Errors: ALIAS_NOT_FOUND, ETAG_MISMATCH.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

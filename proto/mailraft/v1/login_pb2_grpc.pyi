@@ -68,9 +68,11 @@ class LoginServiceStub:
     state and etags do not change. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND.
     """
     SetAlias: _grpc.UnaryUnaryMultiCallable[_login_pb2.SetAliasRequest, _login_pb2.SetAliasResponse]
-    """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name."""
+    """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name,
+    ETAG_MISMATCH.
+    """
     DeleteAlias: _grpc.UnaryUnaryMultiCallable[_login_pb2.DeleteAliasRequest, _login_pb2.DeleteAliasResponse]
-    """Deletes an alias. Errors: ALIAS_NOT_FOUND."""
+    """Deletes an alias. Errors: ALIAS_NOT_FOUND, ETAG_MISMATCH."""
     GetAlias: _grpc.UnaryUnaryMultiCallable[_login_pb2.GetAliasRequest, _login_pb2.GetAliasResponse]
     """Returns an alias with its targets. Errors: ALIAS_NOT_FOUND."""
     LookUpName: _grpc.UnaryUnaryMultiCallable[_login_pb2.LookUpNameRequest, _login_pb2.LookUpNameResponse]
@@ -123,9 +125,11 @@ class LoginServiceAsyncStub(LoginServiceStub):
     state and etags do not change. Requires feature level 4. Errors: ACCOUNT_NOT_FOUND.
     """
     SetAlias: _aio.UnaryUnaryMultiCallable[_login_pb2.SetAliasRequest, _login_pb2.SetAliasResponse]  # type: ignore[assignment]
-    """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name."""
+    """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name,
+    ETAG_MISMATCH.
+    """
     DeleteAlias: _aio.UnaryUnaryMultiCallable[_login_pb2.DeleteAliasRequest, _login_pb2.DeleteAliasResponse]  # type: ignore[assignment]
-    """Deletes an alias. Errors: ALIAS_NOT_FOUND."""
+    """Deletes an alias. Errors: ALIAS_NOT_FOUND, ETAG_MISMATCH."""
     GetAlias: _aio.UnaryUnaryMultiCallable[_login_pb2.GetAliasRequest, _login_pb2.GetAliasResponse]  # type: ignore[assignment]
     """Returns an alias with its targets. Errors: ALIAS_NOT_FOUND."""
     LookUpName: _aio.UnaryUnaryMultiCallable[_login_pb2.LookUpNameRequest, _login_pb2.LookUpNameResponse]  # type: ignore[assignment]
@@ -235,7 +239,9 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _login_pb2.SetAliasRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.SetAliasResponse, _abc.Awaitable[_login_pb2.SetAliasResponse]]:
-        """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name."""
+        """Creates or replaces an alias. Errors: ACCOUNT_EXISTS if an account has that name,
+        ETAG_MISMATCH.
+        """
 
     @_abc_1.abstractmethod
     def DeleteAlias(
@@ -243,7 +249,7 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _login_pb2.DeleteAliasRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.DeleteAliasResponse, _abc.Awaitable[_login_pb2.DeleteAliasResponse]]:
-        """Deletes an alias. Errors: ALIAS_NOT_FOUND."""
+        """Deletes an alias. Errors: ALIAS_NOT_FOUND, ETAG_MISMATCH."""
 
     @_abc_1.abstractmethod
     def GetAlias(

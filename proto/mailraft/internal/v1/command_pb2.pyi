@@ -785,10 +785,17 @@ class SetAlias(_message.Message):
     ACCOUNT_ID_FIELD_NUMBER: _builtins.int
     TARGETS_FIELD_NUMBER: _builtins.int
     POINTER_ROUND_FIELD_NUMBER: _builtins.int
+    IF_ETAG_FIELD_NUMBER: _builtins.int
+    IF_ABSENT_FIELD_NUMBER: _builtins.int
+    KEEP_CREATED_TIME_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     """The name of the alias."""
     pointer_round: _builtins.int
     """See CreateAccount.pointer_round."""
+    if_etag: _builtins.str
+    """See SetAliasRequest for these fields."""
+    if_absent: _builtins.bool
+    keep_created_time: _builtins.bool
     @_builtins.property
     def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The new targets. If the list is empty, the alias is deleted."""
@@ -799,10 +806,13 @@ class SetAlias(_message.Message):
         account_id: _builtins.str = ...,
         targets: _abc.Iterable[_builtins.str] | None = ...,
         pointer_round: _builtins.int = ...,
+        if_etag: _builtins.str = ...,
+        if_absent: _builtins.bool = ...,
+        keep_created_time: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "pointer_round", b"pointer_round", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "if_absent", b"if_absent", "if_etag", b"if_etag", "keep_created_time", b"keep_created_time", "pointer_round", b"pointer_round", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
