@@ -1,11 +1,10 @@
-# These targets need only make, coreutils and Python 3.11 or newer.
+# These targets need only make, coreutils, and Python 3.11 to 3.14 with its venv module.
 
 # Use the first suitable interpreter, unless one is given: make PYTHON=/opt/python/bin/python3.12
 # The system's interpreter is preferred. Distributions build it with profile-guided optimization,
 # and version managers do not by default, which makes every process 10 to 30 % slower.
-PYTHON ?= $(shell for p in /usr/bin/python3 python3.11 python3.12 python3.13 python3; do \
-	$$p -c 'import sys, ensurepip; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && \
-		{ echo $$p; break; }; done)
+PYTHON ?= $(shell for p in /usr/bin/python3 python3.11 python3.12 python3.13 python3.14; do \
+	$$p tools/check_python.py 2>/dev/null && { echo $$p; exit; }; done; echo python3)
 
 .SHELLFLAGS := -eu -c
 MAKEFLAGS += --no-print-directory --no-builtin-rules
@@ -41,12 +40,20 @@ help: ## list these targets
 .PHONY: venv
 venv: $(VENV) ## install the locked dependencies and mailraft into .venv
 
+# After an upgrade of the system's Python, .venv no longer finds its packages and is rebuilt.
+HAS_PIP := .venv/bin/python -c 'import pip' 2>/dev/null
+ifeq ($(shell $(HAS_PIP) && echo yes),)
+.PHONY: $(VENV)
+endif
+
 # setuptools is installed first, so that the source-only dependencies are built with the locked
 # version and nothing is downloaded without a hash. The source is byte-compiled here because every
 # process would otherwise compile it again where PYTHONDONTWRITEBYTECODE is set.
 $(VENV): requirements.lock pyproject.toml setup.py tools/lock_entries.py $(CORE_SOURCES)
-	@if [ -z "$(PYTHON)" ]; then echo "mailraft needs Python 3.11 or newer: make PYTHON=..." >&2; exit 1; fi
-	@[ -x $(BIN)/python ] || { echo "creating .venv with $(PYTHON)"; "$(PYTHON)" -m venv .venv; }
+	@command -v "$(PYTHON)" >/dev/null || \
+		{ echo "$(PYTHON) is missing. On Debian and Ubuntu, install the package python3-venv." >&2; exit 1; }
+	@"$(PYTHON)" tools/check_python.py
+	@$(HAS_PIP) || { echo "creating .venv with $(PYTHON)"; "$(PYTHON)" -m venv --clear .venv; }
 	@echo "installing requirements.lock into .venv"
 	@mkdir -p build
 	@$(BIN)/python tools/lock_entries.py setuptools wheel > build/requirements-build.txt

@@ -9,14 +9,16 @@ NIGHTLY_SUITES := slow-models slow-cluster cluster faults witness-faults quorum 
 	runbooks alerts doctor setup upgrade mail-clients migration rspamd roundtrip domain-rename lowest-versions site-search \
 	sim split-sim disasters account-model readers sieve-faults imap-model imap-dovecot sieve-dovecot go-example \
 	read-your-writes query-model search-index hostile fuzz fuzz-native mutants cold-mutants contract-mutants \
-	fetch-responses sharing-model acl-dovecot web-pages schemathesis
+	fetch-responses sharing-model acl-dovecot web-pages schemathesis newest-python
 
 # These need containers, a large server, or the source code of another project.
 RELEASE_SUITES := hosts ceph object-lock imaptest acl-james sieve-suite sieve-distributions
 
-# Each slice is a part of a nightly suite that takes about a minute, with fixed seeds. CI runs one
-# of them. A comma separates the suite from its variables.
+# Each slice is a part of a nightly suite that takes about a minute, with fixed seeds; only
+# newest-python takes as long as `make test`. CI runs one of them.
+# A comma separates the suite from its variables.
 SLICES := \
+	newest-python \
 	sim,SEEDS=12 \
 	sim,SEEDS=12,WITNESS=1 \
 	split-sim,SEEDS=24 \

@@ -97,6 +97,10 @@ object-lock: $(VENV) ## use buckets with Object Lock: backups in SeaweedFS, and 
 lowest-versions: $(VENV) ## test the oldest dependencies that pyproject.toml allows
 	@$(BIN)/python tools/lowest_versions.py
 
+.PHONY: newest-python
+newest-python: $(VENV) ## the fast tests on the newest Python, as an ordinary user without a compiler
+	@sh tools/test_newest_python.sh
+
 .PHONY: quorum
 quorum: $(VENV) ## every consistency level under faults, with a check of the recorded histories
 	@$(PYTEST) tests/system/quorum tests/sim/test_quorum_reads.py
