@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from fractions import Fraction
 
-from mailraft.common.sizes import parse_size
+from mailraft.common.sizes import explain_number, parse_size
 
 __all__ = ["parse_duration_ms", "parse_size"]
 
@@ -24,6 +24,7 @@ _UNITS_MS = {
     for name in (symbol, *words, *(f"{each}s" for each in words))
 }
 _DURATION_PART = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)\s*([A-Za-z]+)\s*")
+_CALENDAR_UNIT = re.compile(r"\d\s*(M\b|[Mm]o|[Yy])")
 
 
 def parse_duration_ms(text: str) -> int:
@@ -38,7 +39,12 @@ def parse_duration_ms(text: str) -> int:
     # Other programs read M as months, so it is not taken for minutes.
     are_units_known = all(unit != "M" and unit.lower() in _UNITS_MS for _, unit in parts)
     if not parts or not are_units_known or _DURATION_PART.sub("", text):
-        raise ValueError("expected a duration with a unit (ms, s, m, h, d, w), for example 10m")
+        cause = explain_number(text)
+        if _CALENDAR_UNIT.search(text):
+            cause = "; months and years have no fixed length, so write 30d or 365d"
+        raise ValueError(
+            f"expected a duration with a unit (ms, s, m, h, d, w), for example 10m{cause}"
+        )
     total_ms = sum(Fraction(number) * _UNITS_MS[unit.lower()] for number, unit in parts)
     # Rounding could result in 0, which often means "never".
     if total_ms.denominator != 1:

@@ -15,8 +15,29 @@ def parse_size(text: str) -> int:
     """
     match = _SIZE.fullmatch(text.strip().lower())
     if match is None:
-        raise ValueError("expected a size such as 500M or 1.5G")
+        raise ValueError(f"expected a size such as 500M or 1.5G{explain_number(text)}")
     return int(match[1]) if match[1] else math.ceil(Fraction(match[2]) * _UNITS_BYTES[match[3]])
+
+
+def explain_number(text: str) -> str:
+    """Return a clause that says why the number in a rejected quantity is invalid, or ""."""
+    if re.search(r"\d[,'\s]\d{3}(?!\d)|\d\.\d{3}\.\d", text):
+        return ", without a comma or another separator between the thousands"
+    if re.search(r"\d,\d", text):
+        return ", with a decimal point instead of a comma"
+    if text.lstrip().startswith("-"):
+        return ", without a minus sign"
+    return ""
+
+
+def find_ambiguity(text: str) -> str:
+    """Return a warning for a valid size whose point may separate thousands, or ""."""
+    if not re.match(r"\s*[1-9]\d{0,2}\.\d{3}(?!\d)", text):
+        return ""
+    return (
+        f"the point in {text} is a decimal point, so this is {format_size(parse_size(text))}; "
+        f"if it separates thousands, write {text.replace('.', '')}"
+    )
 
 
 def format_size(count: int) -> str:

@@ -9,7 +9,9 @@ from collections.abc import Callable
 
 import typer
 
+from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.quantities import parse_duration_ms, parse_size
+from mailraft.common.sizes import explain_number, find_ambiguity
 
 
 def parse_duration_argument(text: str) -> int:
@@ -71,8 +73,17 @@ def parse_time_ms(text: str) -> int:
 def parse_size_bytes(text: str) -> int:
     """Parse a size in bytes, with an optional binary suffix K, M, G or T, such as "5G"."""
     try:
-        return parse_size(text)
+        return parse_size_with_warning(text)
     except ValueError:
         raise typer.BadParameter(
             f"{text!r} is not a size: use bytes, or a number such as 500M or 5G"
+            + explain_number(text)
         ) from None
+
+
+def parse_size_with_warning(text: str) -> int:
+    """Parse a size, and print a warning if it may have been meant otherwise. Raises ValueError."""
+    size_bytes = parse_size(text)
+    if ambiguity := find_ambiguity(text):
+        print_warnings([ambiguity])
+    return size_bytes

@@ -10,9 +10,10 @@ from typing import Final
 
 from aiohttp import web
 
+from mailraft.accounts.addresses.typed import extract_address, split_list
 from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.common.errors import ClusterError
-from mailraft.common.sizes import parse_size
+from mailraft.common.sizes import explain_number, find_ambiguity, parse_size
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import convert_error
 from mailraft.web.core.routes import WebHandler
@@ -23,6 +24,7 @@ from mailraft.wire.errors import MailraftError, OverQuotaError
 
 PAGE_ROWS: Final = 50
 LISTED_VALUES_MAX: Final = 1000
+_NO_LIMIT: Final = ("unlimited", "no limit")
 
 
 class FormError(Exception):
@@ -103,31 +105,34 @@ def read_checkbox(context: WebContext, field: str) -> bool:
 
 
 def read_list(context: WebContext, field: str) -> list[str]:
-    """Return the values of a field that are separated by line breaks, commas or semicolons."""
-    # A quoted local part may contain the separators.
-    parts = re.findall(r'(?:"[^"\r\n]{0,255}"|[^\r\n,;])+', context.form.get(field, ""))
+    """Return the names or addresses in a field, without their display names."""
+    parts = split_list(context.form.get(field, ""))
     if len(parts) > LISTED_VALUES_MAX:
         raise FormError(field, f"Enter at most {LISTED_VALUES_MAX:,} lines.")
-    return [each.strip() for each in parts if each.strip()]
+    return [extract_address(each) for each in parts]
 
 
 def read_count(context: WebContext, field: str) -> int | None:
     """Return the number in a field, or None if the field is empty."""
     text = context.form.get(field, "").strip()
     if not re.fullmatch(r"[0-9]{0,16}", text):
-        raise FormError(field, "Enter a whole number, such as 100.")
+        raise FormError(field, "Enter a whole number in digits only, such as 1000.")
     return int(text) if text else None
 
 
 def read_size(context: WebContext, field: str) -> int | None:
     """Return the size in a field in bytes, or None if the field is empty."""
     text = context.form.get(field, "").strip()
-    problem = FormError(field, "Enter a size with a unit, such as 500 MB or 5 GB.")
+    if text.lower() in _NO_LIMIT:
+        return 0
+    advice = "Enter a size with a unit, such as 500 MB or 1.5 GB"
     try:
         size_bytes = parse_size(text) if text else None
     except ValueError:
-        raise problem from None
+        raise FormError(field, f"{advice}{explain_number(text)}.") from None
     # Whoever enters "5" does not mean five bytes, which would reject all mail.
     if size_bytes and text.isdigit():
-        raise problem
+        raise FormError(field, f"{advice}.")
+    if ambiguity := find_ambiguity(text):
+        raise FormError(field, format_sentence(f"{ambiguity}, and otherwise at most two decimals"))
     return size_bytes

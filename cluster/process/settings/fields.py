@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,6 +14,9 @@ from mailraft.cluster import quantities
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import SettingsError
 from mailraft.common import textfile
+from mailraft.common.sizes import find_ambiguity
+
+log = logging.getLogger(__name__)
 
 MIB = 1024 * 1024
 # Labels may be international (RFC 6531). An address literal is a domain too (RFC 5321).
@@ -60,7 +64,12 @@ def _has_unit(value: object) -> bool:
 
 
 def _parse_size(value: Any) -> Any:
-    return quantities.parse_size(value) if _has_unit(value) else value
+    if not _has_unit(value):
+        return value
+    size_bytes = quantities.parse_size(value)
+    if ambiguity := find_ambiguity(value):
+        log.warning("%s", ambiguity)
+    return size_bytes
 
 
 def _parse_seconds(value: Any) -> Any:
