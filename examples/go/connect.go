@@ -39,6 +39,8 @@ func connect(addresses []string, certs string) *grpc.ClientConn {
 		grpc.WithResolvers(servers),
 		grpc.WithTransportCredentials(credentials.NewTLS(config)),
 		grpc.WithDefaultServiceConfig(serviceConfig),
+		// By default, a request of more than 256 KiB is not retried.
+		grpc.WithDefaultCallOptions(grpc.MaxRetryRPCBufferSize(16<<20)),
 		// Pings detect a server that has lost power.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second}),
 	))

@@ -19,6 +19,7 @@ export function connect(target, certs) {
   const channel = new grpc.Channel(target, credentials, {
     "grpc.service_config": readFileSync("api/service_config.json", "utf8"),
     "grpc.ssl_target_name_override": "mailraft", // Every server certificate has this name.
+    "grpc.per_rpc_retry_buffer_size": 16 << 20, // By default, only 1 MiB is retried.
     "grpc.keepalive_time_ms": 10_000, // Pings detect a server that has lost power.
   });
   const methods = {};
