@@ -43,6 +43,7 @@ from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.process import settings
 from mailraft.cluster.process.log_level import LogLevel
+from mailraft.cluster.process.operating_system import require_linux
 from mailraft.common import file_status, private_files
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2
@@ -236,6 +237,7 @@ class LocalCluster:
             SettingsError, MapFileError, CertificateError: The directory's contents are invalid or
             do not match the options.
         """
+        require_linux()
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._take_lock()
         await self._wait_for_orphans()

@@ -38,7 +38,10 @@ def node(config: ConfigOption = None, with_parent: ParentOption = False) -> None
 
     Example: mailraft node --config /etc/mailraft/node-1.toml
     """
-    from mailraft.cluster.process import settings
+    from mailraft.cluster.process import operating_system, settings
+
+    with report_errors(Output.TABLE):
+        operating_system.require_linux()
 
     def run(loaded: NodeSettings) -> int:
         from mailraft.cluster.process import compose
