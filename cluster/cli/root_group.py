@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated, Any
 
 import typer
@@ -22,6 +23,7 @@ class SectionedGroup(TyperGroup):
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
         add_released_spellings(self)
+        _keep_summaries_whole(self)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Expand --json to --output=json, then parse the arguments as usual."""
@@ -36,11 +38,18 @@ class SectionedGroup(TyperGroup):
         panels: dict[str, list[tuple[str, str]]] = {}
         for name, command in visible.items():
             panel = getattr(command, "rich_help_panel", None) or "Others"
-            text = command.get_short_help_str(formatter.width - width - 6)
+            text = command.get_short_help_str()
             panels.setdefault(panel, []).append((name.ljust(width), text))
         for panel in sorted(panels, key="Others".__eq__):
             with formatter.section(panel):
                 formatter.write_dl(panels[panel])
+
+
+def _keep_summaries_whole(group: Any) -> None:
+    """Make the lists of commands wrap a long summary, which they would otherwise cut off."""
+    for command in getattr(group, "commands", {}).values():
+        command.short_help = command.get_short_help_str(sys.maxsize)
+        _keep_summaries_whole(command)
 
 
 def _print_version(requested: bool) -> None:
