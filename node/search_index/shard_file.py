@@ -85,9 +85,8 @@ class ShardFile:
         """Return the connection for writing. Call this only on the writer thread."""
         if self._writer is None:
             self._writer = IndexWriter(self._path)
-        elif not file_status.exists(
-            self._path
-        ):  # SQLite would keep writing to a file that nobody can open.
+        elif not file_status.exists(self._path):
+            # SQLite would keep writing to a file that nobody can open.
             raise IndexDamagedError("the file was deleted")
         return self._writer
 

@@ -53,6 +53,8 @@ _RANDOMNESS_ADVICE = "take IDs and randomness from the command, or inject a seed
 # In rocksdict, these iterators end silently on corruption. Mark the line if the object is a dict.
 BANNED_METHODS = ("items", "keys", "values")
 PLAIN_DICT = "# tidy: a plain dict"
+# The installer runs as root, before the other packages are installed.
+_VERSION_INDEPENDENT = ("mailraft.common.tls_client", "mailraft.cluster.setup.installer")
 ENGINE = ("mailraft.node.engine",)
 
 # The patterns are split so that this file passes its own checks.
@@ -167,6 +169,21 @@ def find_banned_methods(all_modules: Iterable[Module]) -> Iterator[str]:
                         f"{module.path}:{line}: .{node.func.attr}() ends silently on corruption: "
                         f"use iter() and check status() (or end the line with `{PLAIN_DICT}`)"
                     )
+
+
+def find_version_dependent_calls(all_modules: Iterable[Module]) -> Iterator[str]:
+    """Report calls in the product whose result depends on the version of Python."""
+    for module in all_modules:
+        if _is_within(module.name, (*OUTSIDE, *_VERSION_INDEPENDENT)):
+            continue
+        for node in ast.walk(module.tree):
+            match node:
+                case ast.Call(ast.Attribute(owner, "exists" | "is_dir" | "is_file"), [], []):
+                    # The methods of os.DirEntry raise their errors in every version.
+                    if ast.unparse(owner) != "entry":
+                        yield f"{module.path}:{node.lineno}: this hides errors: use file_status"
+                case ast.Call(ast.Attribute(_, "create_default_context"), []):
+                    yield f"{module.path}:{node.lineno}: use create_client_context"
 
 
 def find_unused_modules(all_modules: Iterable[Module]) -> Iterator[str]:

@@ -32,6 +32,7 @@ def check_packages(all_modules: Iterable[Module]) -> Iterator[str]:
     [
         tidy.find_unseeded_randomness,
         tidy.find_banned_methods,
+        tidy.find_version_dependent_calls,
         tidy.find_unused_modules,
         tidy.find_ambiguous_classes,
         check_packages,
@@ -81,6 +82,8 @@ BAD: list[tuple[Check, str, str, str]] = [
     (tidy.find_unseeded_randomness, PURE, "from random import Random\nRandom()", "seeded"),
     (tidy.find_banned_methods, STORE, "for k, v in db.items(): ...", "check status()"),
     (tidy.find_banned_methods, STORE, "snapshot().keys()", "check status()"),
+    (tidy.find_version_dependent_calls, STORE, "path.exists()", "file_status"),
+    (tidy.find_version_dependent_calls, STORE, "ssl.create_default_context()", "client_context"),
     (tidy.find_unused_modules, "mailraft.node.forgotten", "x = 1", "remove it"),
     (check_packages, "mailraft.node.unlisted.module", "x = 1", "add 'mailraft.node.unlisted'"),
 ]
