@@ -104,6 +104,8 @@ NODE_WEIGHTS = 6
 EARLY_PURGE = 6
 # A shard records the jumps of its clock, and can rewind it.
 CLOCK_JUMPS = 6
+# Domains and the address policy are stored, and nodes protect them from gateways.
+DOMAINS = 6
 # An alias can be set or deleted on the condition that it has not changed.
 ALIAS_ETAGS = 6
 # This table maps each feature level to the release that introduced it.
