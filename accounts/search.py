@@ -55,6 +55,14 @@ class UsageSelection(NamedTuple):
     min_percent: int = 0
 
 
+class StorageTotals(NamedTuple):
+    """The storage of some accounts. Each is allocated its quota, or its usage if that is more."""
+
+    used_bytes: int
+    allocated_bytes: int
+    unlimited_accounts: int
+
+
 ANY_USAGE: Final = UsageSelection()
 
 
@@ -113,6 +121,22 @@ async def count_names(
 ) -> int:
     """Return the number of names of some kinds, which reflects every completed change."""
     return (await search_names(client, kinds, domains=domains, limit=1)).total
+
+
+async def sum_storage(client: AsyncClient, domain: str) -> StorageTotals | None:
+    """Return the storage of a domain's accounts, or None if a node is older than 0.7.0."""
+    usage = account_pb2.UsageQuery()
+    search = partial(
+        client.search_names, kinds=(USER, TEAM), domains=[domain], limit=1, usage=usage
+    )
+    responses = await _query_all_shards(client, search)
+    if not all(each.HasField("usage_totals") for each in responses):
+        return None
+    return StorageTotals(
+        sum(each.usage_totals.used_bytes for each in responses),
+        sum(each.usage_totals.allocated_bytes for each in responses),
+        sum(each.usage_totals.unlimited_accounts for each in responses),
+    )
 
 
 async def find_holders(client: AsyncClient, user: str) -> list[DirectoryEntry]:

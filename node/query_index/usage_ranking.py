@@ -17,7 +17,12 @@ from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.query_index.sorted_names import SortedNames
 from mailraft.v1 import account_pb2
-from mailraft.wire.name_search import FULLNESS_PER_PERCENT, compute_fullness, get_usage_sort_key
+from mailraft.wire.name_search import (
+    FULLNESS_PER_PERCENT,
+    USAGE_VALUE_MAX,
+    compute_fullness,
+    get_usage_sort_key,
+)
 
 STEP_NAMES_MAX: Final = 128
 
@@ -30,6 +35,18 @@ class UsageRanking:
         self._after_key = get_usage_sort_key(query.after_value, after) if after else None
         self._limit = limit
         self._sort_keys: list[tuple[int, str, str]] = []
+        self._used_bytes = 0
+        self._allocated_bytes = 0
+        self._unlimited_accounts = 0
+
+    @property
+    def totals(self) -> account_pb2.UsageTotals:
+        """The totals of all accounts that have been read so far."""
+        return account_pb2.UsageTotals(
+            used_bytes=min(self._used_bytes, USAGE_VALUE_MAX),
+            allocated_bytes=min(self._allocated_bytes, USAGE_VALUE_MAX),
+            unlimited_accounts=self._unlimited_accounts,
+        )
 
     @property
     def names(self) -> list[str]:
@@ -54,6 +71,10 @@ class UsageRanking:
                 yield
 
     def _add(self, name: str, record: record_pb2.AccountRecord) -> None:
+        self._used_bytes += record.used_bytes
+        self._allocated_bytes += max(record.quota_bytes, record.used_bytes)
+        if not record.quota_bytes:
+            self._unlimited_accounts += 1
         fullness = compute_fullness(
             record.used_bytes, record.quota_bytes, record.used_messages, record.quota_messages
         )

@@ -52,6 +52,7 @@ class NameSearchHandler:
                 raise errors.DeadlineExceededError("the names are still being indexed; try again")
             await time_slice.yield_if_expired()
         values: list[int] = []
+        totals = None
         matches: Iterable[str]
         if request.HasField("usage"):
             ranking = UsageRanking(request.usage, request.after, limit + 1)
@@ -59,6 +60,7 @@ class NameSearchHandler:
                 await self._pause_scan(replica, index, call, time_slice)
             matches = ranking.names
             values = ranking.values
+            totals = ranking.totals
         elif request.HasField("target_user"):
             matches = index.find_holders(kinds, request.target_user, request.after)
         else:
@@ -74,6 +76,7 @@ class NameSearchHandler:
             total=sum(map(len, lists)),
             used_domains=sorted(each for each in domains if index.select(kinds, [each])),
             usage_values=values[:limit],
+            usage_totals=totals,
         )
 
     async def _pause_scan(

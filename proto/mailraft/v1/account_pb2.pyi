@@ -510,6 +510,35 @@ class UsageQuery(_message.Message):
 Global___UsageQuery: _TypeAlias = UsageQuery  # noqa: Y015
 
 @_typing.final
+class UsageTotals(_message.Message):
+    """Sums over the accounts that a search by usage has read. A sum that overflows is 2^64 - 1."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USED_BYTES_FIELD_NUMBER: _builtins.int
+    ALLOCATED_BYTES_FIELD_NUMBER: _builtins.int
+    UNLIMITED_ACCOUNTS_FIELD_NUMBER: _builtins.int
+    used_bytes: _builtins.int
+    allocated_bytes: _builtins.int
+    """The sum of the quotas. An account that uses more than its quota counts with its usage."""
+    unlimited_accounts: _builtins.int
+    """The number of accounts without a quota of bytes. They count with their usage."""
+    def __init__(
+        self,
+        *,
+        used_bytes: _builtins.int = ...,
+        allocated_bytes: _builtins.int = ...,
+        unlimited_accounts: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated_bytes", b"allocated_bytes", "unlimited_accounts", b"unlimited_accounts", "used_bytes", b"used_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageTotals: _TypeAlias = UsageTotals  # noqa: Y015
+
+@_typing.final
 class SearchNamesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -587,6 +616,7 @@ class SearchNamesResponse(_message.Message):
     TOTAL_FIELD_NUMBER: _builtins.int
     USED_DOMAINS_FIELD_NUMBER: _builtins.int
     USAGE_VALUES_FIELD_NUMBER: _builtins.int
+    USAGE_TOTALS_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """True if more names match."""
     total: _builtins.int
@@ -607,6 +637,12 @@ class SearchNamesResponse(_message.Message):
         is older than 0.7.0, and has therefore ignored `usage`.
         """
 
+    @_builtins.property
+    def usage_totals(self) -> Global___UsageTotals:
+        """With `usage`, the totals of all accounts that match `kinds`, `domains` and `text`. It is absent
+        if the node is older than 0.7.0.
+        """
+
     def __init__(
         self,
         *,
@@ -616,10 +652,11 @@ class SearchNamesResponse(_message.Message):
         total: _builtins.int = ...,
         used_domains: _abc.Iterable[_builtins.str] | None = ...,
         usage_values: _abc.Iterable[_builtins.int] | None = ...,
+        usage_totals: Global___UsageTotals | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served", "usage_totals", b"usage_totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "names", b"names", "served", b"served", "total", b"total", "usage_values", b"usage_values", "used_domains", b"used_domains"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "names", b"names", "served", b"served", "total", b"total", "usage_totals", b"usage_totals", "usage_values", b"usage_values", "used_domains", b"used_domains"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
