@@ -52,6 +52,7 @@ from mailraft.gateway.quota.warning_mail import PERCENTAGES, QuotaWarnings
 from mailraft.gateway.readiness import ReadinessProbe
 from mailraft.gateway.sessions.registry import SessionRegistry
 from mailraft.gateway.sessions.service import SessionControl
+from mailraft.v1.session_pb2 import GatewayDelivery
 
 PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
 _IMAP, _MANAGESIEVE = ImapSettings(), ManageSieveOptions()
@@ -276,7 +277,14 @@ class Gateway:
             "postfix_policy": (options.postfix_policy, policy.serve),
         }
         bound_addresses = await self._listeners.open(listeners)
-        self._session_control.start([address for address, _ in listeners.values()], options.domains)
+        delivery = GatewayDelivery(
+            has_lmtp=bool(options.lmtp),
+            has_smtp_relay=self._outbox.has_relay,
+            time_zone=str(self._filtering.time_zone),
+        )
+        self._session_control.start(
+            [address for address, _ in listeners.values()], options.domains, delivery
+        )
         self._session_control.sweep_groups(logins.groups)
         self._queue.start()
         return bound_addresses

@@ -108,6 +108,8 @@ CLOCK_JUMPS = 6
 DOMAINS = 6
 # An alias can be set or deleted on the condition that it has not changed.
 ALIAS_ETAGS = 6
+# Gateways send the out-of-office reply of an account, and the web process may change it.
+OUT_OF_OFFICE = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}

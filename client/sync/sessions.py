@@ -33,7 +33,7 @@ class SessionCalls(ClientBase):
     def list_gateways(
         self, relay: Relay, *, deadline_s: float | None = None
     ) -> session_pb2.ListGatewaysResponse:
-        """Return the gateways that a relay knows. This requires an operator's certificate."""
+        """Return the gateways that a relay knows. This requires the role operator or web."""
         request = relay.address(session_pb2.ListGatewaysRequest())
         response: session_pb2.ListGatewaysResponse = self._send(
             request, deadline_s or self._settings.deadline_s

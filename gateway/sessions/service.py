@@ -37,11 +37,16 @@ class SessionControl:
         self._channel: RelayChannel | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self, addresses: Iterable[str], domains: Sequence[str] = ()) -> None:
+    def start(
+        self,
+        addresses: Iterable[str],
+        domains: Sequence[str] = (),
+        delivery: session_pb2.GatewayDelivery | None = None,
+    ) -> None:
         """Start the background tasks.
 
         The addresses of the gateway's listeners identify it after a crash and a restart. Its
-        local `domains` are reported to administrative tools.
+        local `domains` and its `delivery` settings are reported to administrative tools.
         """
         gateway = session_pb2.GatewayInstance(
             id=secrets.token_hex(16),
@@ -49,6 +54,7 @@ class SessionControl:
             pid=os.getpid(),
             restart_key=hashlib.sha256(repr(sorted(addresses)).encode()).hexdigest(),
             domains=domains if len(domains) <= limits.GATEWAY_DOMAINS_MAX else (),
+            delivery=delivery,
         )
         self._channel = RelayChannel(self._client, gateway, self._queries.execute)
         jobs = (self._channel.run(), self._revocations.sweep(), self.last_logins.run())

@@ -154,6 +154,8 @@ class SessionRelay:
     def _register(self, instance: pb.GatewayInstance) -> _RegisteredGateway:
         validate.check_size(instance.id, "gateway.id", _NAME_MAX_BYTES)
         validate.check_size(instance.host, "gateway.host", _NAME_MAX_BYTES)
+        time_zone = instance.delivery.time_zone
+        validate.check_size(time_zone, "gateway.delivery.time_zone", _NAME_MAX_BYTES, minimum=0)
         validate.check_size(instance.restart_key, "gateway.restart_key", _NAME_MAX_BYTES, minimum=0)
         if len(instance.domains) > limits.GATEWAY_DOMAINS_MAX:
             raise validate.bad_field_error(

@@ -15,7 +15,7 @@ from mailraft.wire.name_search import WEB_ACCOUNT
 _WEB_PREFIX: Final = "web/"
 _DOMAINS_PREFIX: Final = "domains/"
 _QUEUE_PREFIX: Final = "queue/"
-_WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/")
+_WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/", "sieve/out-of-office/")
 _WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/")
 
 

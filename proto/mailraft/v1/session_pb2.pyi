@@ -67,6 +67,7 @@ class GatewayInstance(_message.Message):
     PID_FIELD_NUMBER: _builtins.int
     RESTART_KEY_FIELD_NUMBER: _builtins.int
     DOMAINS_FIELD_NUMBER: _builtins.int
+    DELIVERY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A random value that the process chooses when it starts."""
     host: _builtins.str
@@ -82,6 +83,10 @@ class GatewayInstance(_message.Message):
         empty if that applies to every domain or to more than 1,000, and before release 0.6.0.
         """
 
+    @_builtins.property
+    def delivery(self) -> Global___GatewayDelivery:
+        """Absent before release 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -90,14 +95,45 @@ class GatewayInstance(_message.Message):
         pid: _builtins.int = ...,
         restart_key: _builtins.str = ...,
         domains: _abc.Iterable[_builtins.str] | None = ...,
+        delivery: Global___GatewayDelivery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["domains", b"domains", "host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery", "domains", b"domains", "host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GatewayInstance: _TypeAlias = GatewayInstance  # noqa: Y015
+
+@_typing.final
+class GatewayDelivery(_message.Message):
+    """The settings of a gateway on which out-of-office replies depend."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HAS_LMTP_FIELD_NUMBER: _builtins.int
+    HAS_SMTP_RELAY_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    has_lmtp: _builtins.bool
+    """Whether the gateway receives mail over LMTP."""
+    has_smtp_relay: _builtins.bool
+    """Whether the gateway has an SMTP relay, without which it sends no mail."""
+    time_zone: _builtins.str
+    """The setting sieve_time_zone, such as "Europe/Berlin"."""
+    def __init__(
+        self,
+        *,
+        has_lmtp: _builtins.bool = ...,
+        has_smtp_relay: _builtins.bool = ...,
+        time_zone: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_lmtp", b"has_lmtp", "has_smtp_relay", b"has_smtp_relay", "time_zone", b"time_zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GatewayDelivery: _TypeAlias = GatewayDelivery  # noqa: Y015
 
 @_typing.final
 class GatewayStatus(_message.Message):
