@@ -23,10 +23,15 @@ from typing import Any, Final, Literal, NamedTuple
 
 # A firewall can drop an idle connection silently, and the next search would then time out.
 CONNECTION_IDLE_MAX_S: Final = 60.0
-# These result codes of a bind (RFC 4511 appendix A) concern the user: constraintViolation for a
-# locked account, inappropriateAuthentication for one without a password, invalidCredentials, and
-# unwillingToPerform, with which FreeIPA and 389 Directory Server report a disabled account.
-_REJECTION_CODES: Final = (19, 48, 49, 53)
+# These result codes of a bind (RFC 4511 appendix A) concern the user, and not the server.
+_REJECTION_CODES: Final = (
+    19,  # constraintViolation: the account is locked.
+    32,  # noSuchObject: the entry that the search has found is gone, or is hidden from binds.
+    48,  # inappropriateAuthentication: the account has no password.
+    49,  # invalidCredentials
+    50,  # insufficientAccessRights: an access rule forbids this user to bind.
+    53,  # unwillingToPerform: the account is disabled in FreeIPA or 389 Directory Server.
+)
 # A filter that matches more entries than this is considered to be wrong.
 ENTRIES_MAX: Final = 100
 GROUPS_MAX: Final = 1_000

@@ -119,9 +119,10 @@ async def test_a_contact_is_not_a_user(slapd: Slapd) -> None:
 
 
 async def test_a_disabled_user_is_not_an_outage(slapd: Slapd) -> None:
-    """The result code 53 of FreeIPA and 389 Directory Server rejects the login."""
+    """The result code 53 of FreeIPA and 389 Directory Server rejects the login, as 32 does."""
     async with connect(slapd) as backend:
         assert await log_in(backend, "off@example.org") is Refusal.REJECTED
+        assert await log_in(backend, "hidden@example.org") is Refusal.REJECTED
 
 
 async def test_another_attribute_names_the_account(slapd: Slapd) -> None:
