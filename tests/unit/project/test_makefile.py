@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -37,3 +38,23 @@ def test_directory_name_with_spaces(invocation: tuple[str, str], tmp_path: Path)
     ]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert str(directory) in result.stdout.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("change", "remedy"),
+    [
+        ("sys.modules['ensurepip'] = None", "python3-venv"),
+        ("sys.version_info = (3, 9)", "is Python 3.9"),
+        ("sys.version_info = (3, 99)", "is Python 3.99"),
+        ("platform.system = lambda: 'Darwin'", "container"),
+    ],
+)
+def test_a_missing_prerequisite_is_named(change: str, remedy: str) -> None:
+    """The check before `make venv` says what to install."""
+    code = (
+        f"import platform, runpy, sys; {change}; runpy.run_path(sys.argv[1], run_name='__main__')"
+    )
+    command = [sys.executable, "-c", code, ROOT / "tools/check_python.py"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert remedy in result.stderr

@@ -86,6 +86,14 @@ def test_each_command_has_an_example() -> None:
     assert not without
 
 
+def test_no_summary_is_cut_off() -> None:
+    """The lists of commands wrap a summary that is longer than a line."""
+    root = typer.main.get_command(app)
+    for group in (root, root.commands["account"]):
+        lines = group.get_help(typer.Context(group)).splitlines()
+        assert [line for line in lines[1:] if line.endswith("...")] == []
+
+
 def test_each_command_has_json_output() -> None:
     """Every command accepts --output, except those that run a process."""
     without = {

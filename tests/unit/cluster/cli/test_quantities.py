@@ -41,6 +41,32 @@ def test_an_invalid_size(text: str) -> None:
         parse_size_bytes(text)
 
 
+@pytest.mark.parametrize(
+    ("parse", "text", "cause"),
+    [
+        (parse_size_bytes, "1,5 GB", "decimal point"),
+        (parse_size_bytes, "1,500 MB", "thousands"),
+        (parse_size_bytes, "1 500 MB", "thousands"),
+        (parse_size_bytes, "-5G", "minus"),
+        (parse_duration_argument, "1,5h", "decimal point"),
+        (parse_duration_argument, "6 months", "30d"),
+        (parse_duration_argument, "1y", "365d"),
+    ],
+)
+def test_a_refusal_names_its_cause(parse, text, cause):
+    """The message says what to change."""
+    with pytest.raises(typer.BadParameter, match=cause):
+        parse(text)
+
+
+def test_a_point_that_may_separate_thousands_is_reported(capsys):
+    """A script keeps its result, and a person learns how the size was read."""
+    assert parse_size_bytes("0.125G") == 128 << 20
+    assert capsys.readouterr().err == ""
+    assert parse_size_bytes("1.500 MB") == 3 << 19
+    assert "is 1.5 MiB; if it separates thousands, write 1500 MB" in capsys.readouterr().err
+
+
 def test_durations() -> None:
     """A nonzero duration requires a unit, because a bare number would be ambiguous."""
     assert (
