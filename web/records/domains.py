@@ -1,4 +1,4 @@
-"""Revokes the authority of admins and tokens over a domain that is being renamed.
+"""Revokes the authority of admins and tokens over a domain that is being renamed or removed.
 
 The old name may later belong to somebody else. The authority does not pass to the new name, because
 that domain may already have other people's accounts.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import aclosing, suppress
+from typing import Final
 
 from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.client import AsyncClient, Consistency, errors
@@ -16,6 +17,9 @@ from mailraft.web.records.admins import POINTERS_PREFIX, AdminRecords
 from mailraft.web.records.store import WebRecordStore
 from mailraft.web.records.tokens import TOKENS_PREFIX, ApiTokens
 from mailraft.wire.name_search import WEB_ACCOUNT
+
+_TOKEN_ADVICE: Final = "; run `mailraft token create` for the new domain"  # noqa: S105
+_ADMIN_ADVICE: Final = "; run `mailraft admin add` for the new domain"
 
 
 async def has_admins_or_tokens(client: AsyncClient) -> bool:
@@ -39,12 +43,26 @@ async def revoke_domain(
     Raises SettingsError if the web key cannot decrypt a record, which may then keep the domain.
     """
     return [
-        *await _revoke_from_tokens(records, domain, dry_run=dry_run),
-        *await _revoke_from_admins(records, domain, new_names, dry_run=dry_run),
+        *await _revoke_from_tokens(records, domain, _TOKEN_ADVICE, dry_run=dry_run),
+        *await _revoke_from_admins(records, domain, new_names, _ADMIN_ADVICE, dry_run=dry_run),
     ]
 
 
-async def _revoke_from_tokens(records: WebRecordStore, domain: str, *, dry_run: bool) -> list[str]:
+async def revoke_removed_domain(
+    records: WebRecordStore | None, domain: str, *, dry_run: bool
+) -> list[str]:
+    """Act like `revoke_domain` for a domain without a successor. None stands for no records."""
+    if records is None:
+        return []
+    return [
+        *await _revoke_from_tokens(records, domain, dry_run=dry_run),
+        *await _revoke_from_admins(records, domain, {}, dry_run=dry_run),
+    ]
+
+
+async def _revoke_from_tokens(
+    records: WebRecordStore, domain: str, advice: str = "", *, dry_run: bool
+) -> list[str]:
     tokens, warnings = ApiTokens(records), []
     for name, token in (await tokens.list()).items():
         if token is None:
@@ -52,9 +70,7 @@ async def _revoke_from_tokens(records: WebRecordStore, domain: str, *, dry_run: 
         if domain in (token.authority.domains or ()):
             is_only_domain = token.authority.domains == (domain,)
             effect = "be revoked" if is_only_domain else f"no longer manage {domain}"
-            warnings.append(
-                f"the token {name} will {effect}; run `mailraft token create` for the new domain"
-            )
+            warnings.append(f"the token {name} will {effect}{advice}")
             if is_only_domain:
                 await tokens.revoke(name, dry_run=dry_run)
             elif not dry_run:
@@ -63,7 +79,12 @@ async def _revoke_from_tokens(records: WebRecordStore, domain: str, *, dry_run: 
 
 
 async def _revoke_from_admins(
-    records: WebRecordStore, domain: str, new_names: Mapping[str, str], *, dry_run: bool
+    records: WebRecordStore,
+    domain: str,
+    new_names: Mapping[str, str],
+    advice: str = "",
+    *,
+    dry_run: bool,
 ) -> list[str]:
     admins, warnings = AdminRecords(records), []
     valid = {each.account_id: each for each in await admins.list()}
@@ -78,9 +99,7 @@ async def _revoke_from_admins(
         elif domain in (admin.authority.domains or ()):
             is_only_domain = admin.authority.domains == (domain,)
             effect = "become an ordinary user" if is_only_domain else f"no longer manage {domain}"
-            warnings.append(
-                f"the admin {name} will {effect}; run `mailraft admin add` for the new domain"
-            )
+            warnings.append(f"the admin {name} will {effect}{advice}")
             if is_only_domain:
                 await admins.remove(name, dry_run=dry_run)
             elif not dry_run:
