@@ -1,7 +1,8 @@
 #!/bin/sh
 # Installs mailraft into a new virtual environment, with the versions in requirements.lock.
 # Usage: deploy/install.sh DIRECTORY [EXTRA...]
-# The default extras are "node cli". "router cli" omits RocksDB and Raft.
+# The default extras are "node cli". "router cli" omits RocksDB and Raft. PYTHON selects the
+# interpreter. An environment of another Python is built again, with the extras that it had.
 #
 # The units run /opt/mailraft, which an upgrade points to another release. It must therefore be a
 # symbolic link: `ln -sfn` on a directory succeeds and leaves the old release in use.
@@ -14,11 +15,33 @@ cd "$(dirname "$0")/.."
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
+fail() { echo "error: $*" >&2; exit 2; }
+works() { "$folder/bin/python" -I -c 'import pip, tomllib' 2>/dev/null; }
+find_interpreter() { "$1" -I -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
+
+python=${PYTHON:-python3}
+if [ -z "${PYTHON:-}" ] && works; then
+    python=$folder/bin/python
+fi
+advice="install a supported version, and select it as in PYTHON=python3.13"
+command -v "$python" >/dev/null ||
+    fail "mailraft needs Python 3.11 or newer, but $python was not found; $advice"
+"$python" -I -c 'import sys; sys.exit(sys.version_info < (3, 11))' ||
+    fail "mailraft needs Python 3.11 or newer, but $python is $("$python" -V 2>&1); $advice"
+"$python" -I -c 'import ensurepip, venv' 2>/dev/null ||
+    fail "$python cannot create virtual environments; on Debian, install the package python3-venv"
+# The command may belong to the very environment that is about to be replaced.
+interpreter=$(find_interpreter "$python")
+python=${interpreter:-$python}
+# Unlike python3.11, this name survives an upgrade of the system, so the program can report that.
+if [ "${python%/*}/python3" -ef "$python" ]; then
+    python=${python%/*}/python3
+fi
+
 create_link=
 link=$(dirname "$folder")/mailraft
 if [ -L "$folder" ]; then
-    echo "error: $folder is a link to an installed release; install into $folder-VERSION" >&2
-    exit 2
+    fail "$folder is a link to an installed release; install into $folder-VERSION"
 fi
 if [ "${folder##*/}" = mailraft ] && [ ! -e "$folder" ]; then
     folder=$link-$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
@@ -31,16 +54,30 @@ elif [ "${folder##*/}" != mailraft ] && [ ! -L "$link" ] && [ -f "$link/pyvenv.c
     esac
 fi
 
-"${PYTHON:-python3}" -m venv "$folder"
+if [ -f "$folder/extras.txt" ]; then
+    set -- $(printf '%s\n' "$@" | sort -u - "$folder/extras.txt")
+fi
+# An unknown extra must be refused before anything is deleted.
+"$python" tools/lock_entries.py setuptools wheel > "$work/build.txt"
+"$python" tools/lock_entries.py --extras "$@" > "$work/runtime.txt"
+if [ -f "$folder/pyvenv.cfg" ]; then
+    if ! works || [ "$(find_interpreter "$folder/bin/python")" != "$interpreter" ]; then
+        # The venv module would keep the links to the previous interpreter.
+        echo "building $folder again, because it belongs to another Python"
+        rm -rf "$folder"/bin/python* "$folder"/lib/python*
+    fi
+fi
+"$python" -m venv "$folder"
 pip() { "$folder/bin/python" -m pip --quiet --disable-pip-version-check "$@"; }
-"$folder/bin/python" tools/lock_entries.py setuptools wheel > "$work/build.txt"
-"$folder/bin/python" tools/lock_entries.py --extras "$@" > "$work/runtime.txt"
 pip install --require-hashes --no-deps --only-binary :all: -r "$work/build.txt"
 # One dependency is source only: it is built with the locked setuptools.
 pip install --require-hashes --no-deps --no-build-isolation -r "$work/runtime.txt"
 rm -rf build/lib* build/bdist.* # Stale build output would end up in the wheel.
 pip wheel --no-deps --no-build-isolation --wheel-dir "$work" .
-pip install --no-deps "$work"/mailraft-*.whl
+pip install --no-deps --force-reinstall "$work"/mailraft-*.whl
+"$folder/bin/python" -I cluster/setup/installer/python_guard.py "$folder/bin/mailraft" "$PWD" \
+    deploy/install.sh "$(cd "$folder" && pwd)" "$@"
+printf '%s\n' "$@" > "$folder/extras.txt"
 "$folder/bin/mailraft" version
 if [ -n "$create_link" ]; then
     ln -sT "${folder##*/}" "$link"

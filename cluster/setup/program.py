@@ -1,6 +1,9 @@
 """Builds the wheels that a bundle contains, so that a host needs neither a compiler nor PyPI.
 
-The dependencies are those of requirements.lock, and pip verifies their hashes.
+The dependencies are those of requirements.lock, and pip verifies their hashes. They are fetched for
+the Python of each supported Debian release. Files that only some versions of Python use are in
+subdirectories such as `wheels/cpython-313`. The LDAP client has no published wheel, so a host with
+another Python than the workstation's receives its source.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import sys
 import tempfile
 import tomllib
 import zipfile
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,7 +27,10 @@ from mailraft.common import file_status, private_files
 
 STEP_TIMEOUT_S = 1_800
 OUTPUT_LINES = 12
-PLATFORM = f"{sys.implementation.cache_tag} {platform.machine()}"
+# These are the Pythons of Debian 12, of Debian 13 and of this machine.
+PYTHONS = tuple(sorted({"cpython-311", "cpython-313", sys.implementation.cache_tag}))
+PLATFORM = "\n".join(f"{each} {platform.machine()}" for each in PYTHONS)
+_GLIBC_MINOR_MAX = 36  # A wheel must not need a newer glibc than that of Debian 12.
 _TOP_FILES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "requirements.lock")
 _LOCK_TOOL = "tools/lock_entries.py"
 _GENERATED_SUFFIXES = (".pyc", ".so")
@@ -51,7 +57,7 @@ class Program:
 
     def read_members(self) -> dict[str, bytes]:
         """Return the program's members of a bundle. Raises ClusterError if a wheel is damaged."""
-        wheels = sorted(self.directory.glob("wheels/*.whl"))
+        wheels = _read_wheels(self.directory / "wheels")
         if _hash_wheels(wheels) != json.loads((self.directory / _RECORD).read_bytes())["wheels"]:
             raise ClusterError(
                 f"the wheels in {self.directory} do not match their hashes",
@@ -59,7 +65,7 @@ class Program:
             )
         return {
             "program/platform.txt": f"{PLATFORM}\n".encode(),
-            **{f"program/wheels/{each.name}": each.read_bytes() for each in wheels},
+            **{f"program/wheels/{name}": content for name, content in wheels.items()},
         }
 
     def has_native_core(self) -> bool:
@@ -141,9 +147,9 @@ def build(program: Program) -> None:
             shutil.copyfile(program.source / each, work / "source" / each)
         result = work / "result"
         _build_wheels(work, program.extras, result / "wheels")
-        wheels = _hash_wheels(sorted(result.glob("wheels/*.whl")))
+        wheels = _hash_wheels(_read_wheels(result / "wheels"))
         # Without the headers of libldap, the tool that reads the lock file leaves bonsai out.
-        if "ldap" in program.extras and not any(each.startswith("bonsai-") for each in wheels):
+        if "ldap" in program.extras and not any("bonsai-" in each for each in wheels):
             raise ClusterError("cannot build bonsai, which LDAP logins need", _BUILD_HINT)
         record: dict[str, object] = {
             "version": program.version,
@@ -158,9 +164,9 @@ def build(program: Program) -> None:
 
 
 def _build_wheels(work: Path, extras: Sequence[str], wheels: Path) -> None:
-    python, source = work / "venv/bin/python", work / "source"
+    python = work / "venv/bin/python"
+    source = work / "source"
     pip = (python, "-m", "pip", "--quiet", "--disable-pip-version-check", "--no-input")
-    build_wheels = (*pip, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", wheels)
     _run("create a virtual environment", sys.executable, "-m", "venv", work / "venv")
     for file, arguments in (
         ("build.txt", ("setuptools", "wheel")),
@@ -173,8 +179,49 @@ def _build_wheels(work: Path, extras: Sequence[str], wheels: Path) -> None:
         *(*pip, "install", "--require-hashes", "--no-deps", "--only-binary", ":all:"),
         *("--requirement", work / "build.txt"),
     )
-    _run("fetch the dependencies", *build_wheels, "--require-hashes", "-r", work / "run.txt")
-    _run("build mailraft", *build_wheels, source)
+    options = ("--no-deps", "--no-build-isolation")
+    download = (*pip, "download", *options, "--require-hashes", *_list_platform_options())
+    for tag in PYTHONS:
+        target = ("--python-version", tag.rpartition("-")[2], "--dest", wheels / tag)
+        _run(f"fetch the dependencies for {tag}", *download, *target, "-r", work / "run.txt")
+    for archive in sorted(wheels.glob(f"{sys.implementation.cache_tag}/*.tar.gz")):
+        output = work / archive.name
+        _run(f"build {archive.name}", *pip, "wheel", *options, "--wheel-dir", output, archive)
+        [wheel] = output.iterdir()
+        _replace_source(wheels, archive, wheel)
+    for directory in {each.parent for each in wheels.glob("*/*.tar.gz")}:
+        _run("fetch the build tools", *download, "--dest", directory, "-r", work / "build.txt")
+    _merge_common_wheels(wheels)
+    _run("build mailraft", *pip, "wheel", *options, "--wheel-dir", wheels, source)
+    # ctypes loads the native core, so the wheel does not depend on the version of Python.
+    retag = (python, "-m", "wheel", "tags", "--remove", "--python-tag=py3", "--abi-tag=none")
+    _run("tag the wheel of mailraft", *retag, *wheels.glob("mailraft-*.whl"))
+
+
+def _list_platform_options() -> list[str]:
+    """Return the options with which pip selects wheels for Debian and for this machine."""
+    library, version = platform.libc_ver()
+    local = int(version.split(".")[1]) if library == "glibc" else _GLIBC_MINOR_MAX
+    tags = [f"manylinux_2_{minor}" for minor in range(min(local, _GLIBC_MINOR_MAX), 4, -1)]
+    return [f"--platform={tag}_{platform.machine()}" for tag in (*tags, "manylinux2014")]
+
+
+def _replace_source(wheels: Path, archive: Path, wheel: Path) -> None:
+    """Replace a source archive with its wheel, for each Python that can use the wheel."""
+    is_pure = wheel.name.endswith("-none-any.whl")
+    replaced = list(wheels.glob(f"*/{archive.name}")) if is_pure else [archive]
+    for each in replaced:
+        shutil.copy(wheel, each.parent)
+        each.unlink()
+
+
+def _merge_common_wheels(wheels: Path) -> None:
+    """Keep a single copy of each wheel that all Pythons use."""
+    for wheel in list(wheels.glob(f"{PYTHONS[0]}/*.whl")):
+        copies = list(wheels.glob(f"*/{wheel.name}"))
+        if len(copies) == len(PYTHONS):
+            for each in copies:
+                each.replace(wheels / wheel.name)
 
 
 def _run(purpose: str, *command: str | Path) -> str:
@@ -195,5 +242,10 @@ def _run(purpose: str, *command: str | Path) -> str:
     return result.stdout
 
 
-def _hash_wheels(wheels: Sequence[Path]) -> dict[str, str]:
-    return {each.name: hashlib.sha256(each.read_bytes()).hexdigest() for each in wheels}
+def _read_wheels(directory: Path) -> dict[str, bytes]:
+    paths = sorted([*directory.rglob("*.whl"), *directory.rglob("*.tar.gz")])
+    return {str(each.relative_to(directory)): each.read_bytes() for each in paths}
+
+
+def _hash_wheels(wheels: Mapping[str, bytes]) -> dict[str, str]:
+    return {name: hashlib.sha256(content).hexdigest() for name, content in wheels.items()}

@@ -27,7 +27,11 @@ from mailraft.node.native import build_id
 
 log = logging.getLogger(__name__)
 
-PATH = Path(__file__).with_name("core") / f"libcore{sysconfig.get_config_var('EXT_SUFFIX')}"
+_DIRECTORY = Path(__file__).with_name("core")
+_OWN_BUILD = _DIRECTORY / f"libcore{sysconfig.get_config_var('EXT_SUFFIX')}"
+# The library does not use Python's C API, so a bundle has one build for all versions of Python.
+_BUILDS = sorted(_DIRECTORY.glob("libcore.*.so"))
+PATH = _BUILDS[0] if _BUILDS and _OWN_BUILD not in _BUILDS else _OWN_BUILD
 _DONE, _UNSUPPORTED = 0, 1
 _BYTES = ctypes.c_char_p, ctypes.c_size_t
 _ARGUMENTS = {

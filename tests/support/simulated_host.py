@@ -76,6 +76,7 @@ class SimulatedHost(Host):
         # The program and the settings with which each running unit was started.
         self.running: dict[str, tuple[str, bytes | None]] = {}
         self.restarts: list[str] = []
+        self.pip_runs: list[list[str]] = []
         self.crashing: set[str] = set()
         self.quorum_obstacle = ""
         self.silent_ports: set[int] = set()
@@ -174,7 +175,8 @@ class SimulatedHost(Host):
         elif name == "postfix":
             output = "" if "postfix" in self.running else None
         elif "pip" in command:
-            self.path(command[0]).parent.mkdir()
+            self.pip_runs.append([each if each[0] == "-" else Path(each).name for each in command])
+            self.path(command[0]).parent.mkdir(exist_ok=True)
             self.path(command[0]).with_name("mailraft").write_bytes(Path(command[-1]).read_bytes())
         elif command[1:] == ("version",):
             output = f"mailraft {self.path(command[0]).read_text()}\ncore: native\n"
@@ -214,6 +216,7 @@ def make_bundle(
     *,
     domains: tuple[str, ...] = ("example.org",),
     built_for: str = f"{sys.implementation.cache_tag} {platform.machine()}",
+    wheels: tuple[str, ...] = (),
     **fields: Any,
 ) -> Bundle:
     """Write a small bundle. A file whose content is None is left out."""
@@ -236,7 +239,8 @@ def make_bundle(
     manifest = dataclasses.replace(manifest, **fields)
     members = {f"files{path}": content for path, content in files.items()}
     members["program/platform.txt"] = built_for.encode()
-    members["program/wheels/mailraft.whl"] = manifest.version.encode()
+    for name in ("mailraft.whl", *wheels):
+        members[f"program/wheels/{name}"] = manifest.version.encode()
     path = directory / f"{len(list(directory.glob('*.bundle')))}.bundle"
     write_bundle(path, manifest, members)
     return Bundle(path)

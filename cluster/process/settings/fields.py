@@ -144,7 +144,8 @@ def require_extra(setting: str, module: str, extra: str, feature: str) -> None:
     """Raise SettingsError unless `module` is installed, which `feature` needs from an extra."""
     if find_spec(module) is None:
         raise SettingsError(
-            f"bad setting {setting}: {feature} needs {module}", f"pip install 'mailraft[{extra}]'"
+            f"bad setting {setting}: {feature} needs {module}",
+            f"run `sh HOST.bundle` again, or without bundles: pip install 'mailraft[{extra}]'",
         )
 
 

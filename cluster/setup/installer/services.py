@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import sys
 import tomllib
 from collections.abc import Callable, Iterable
+from pathlib import Path
 
 from .context import Installation, compute_fingerprint
 from .errors import InstallError, QuorumError, RefusedError
@@ -162,6 +164,8 @@ class ServicePlan:
             return "it is not running"
         if not self._runs_new_program(pid):
             return "it runs another release"
+        if self._runs_previous_python(pid):
+            return "it runs another version of Python"
         if self._run.state.fingerprints.get(service.unit) != self._compute_fingerprint(service):
             return "its settings have changed"
         return ""
@@ -249,6 +253,14 @@ class ServicePlan:
         # The first line of the `mailraft` script names its interpreter without the link.
         command = self._host.read(f"/proc/{pid}/cmdline")
         return not command or command.startswith(f"{self._directory}/bin/".encode())
+
+    def _runs_previous_python(self, pid: int) -> bool:
+        """Return whether a process has outlived an upgrade of Debian, which removes its modules."""
+        try:
+            executable = self._host.path(f"/proc/{pid}/exe").readlink()
+        except OSError:
+            return False  # The process has exited.
+        return executable.name.removesuffix(" (deleted)") != Path(sys.executable).resolve().name
 
     def _compute_fingerprint(self, service: Service) -> str:
         template = re.sub(r"@.*", "@", service.unit.removesuffix(".service"))

@@ -27,10 +27,10 @@ _APT = ("apt-get", "-o", "DPkg::Lock::Timeout=300")
 _INSTALL = (*_APT, "install", "--yes", "--no-install-recommends", "--no-remove")
 
 
-def install_packages(run: Installation) -> None:
+def install_packages(run: Installation, build_packages: tuple[str, ...] = ()) -> None:
     """Install the missing packages. Packages that are already installed are not upgraded."""
     host, manifest = run.host, run.manifest
-    wanted = [*_PACKAGES, *manifest.packages]
+    wanted = [*_PACKAGES, *manifest.packages, *build_packages]
     if manifest.postfix_main and not run.options.storage_only:
         wanted += _MAIL_PACKAGES
     listing = host.run("dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status}\\n")

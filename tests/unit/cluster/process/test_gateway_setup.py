@@ -20,6 +20,7 @@ from tidy import ROOT
 
 # This stands in for Python: `-m venv DIR` creates a directory whose programs do nothing.
 FAKE_PYTHON = """#!/bin/sh
+[ "$2" = venv ] || exit 0
 mkdir -p "$3/bin" && touch "$3/pyvenv.cfg"
 ln -sf /bin/true "$3/bin/python" && ln -sf /bin/true "$3/bin/mailraft"
 """
