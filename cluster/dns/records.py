@@ -91,7 +91,7 @@ def build_endpoints(host: str, ports: Mapping[str, int | None]) -> MailEndpoints
 def assume_server(hostname: str) -> PublicServer:
     """Returns the server that `mailraft setup` installs by default. Raises SettingsError."""
     host = parse_dns_name(hostname)
-    ports = dict.fromkeys(("imaps", "imap", "submission", "sieve"))
+    ports = dict.fromkeys(("imaps", "imap", "submissions", "submission", "sieve"))
     return PublicServer(host, build_endpoints(host, ports), f"https://{host}")
 
 

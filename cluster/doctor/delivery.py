@@ -244,8 +244,13 @@ class _DeliveryTest:
 
     def _log_in_for_submission(self) -> None:
         service = self._find_service(True) if self._gateway.postfix_sasl_address else None
-        if service is None:
+        if service is None or self._postfix is None:
             return
+        for each in self._postfix.list_smtp_services():
+            if each == service or each.name in ("submission", "submissions"):
+                self._log_in_to(each)
+
+    def _log_in_to(self, service: SmtpService) -> None:
         with (
             self._report_smtp_errors("submission", service.address, _POSTFIX_LOG_ADVICE),
             closing(mail_client.connect_smtp(service)) as connection,

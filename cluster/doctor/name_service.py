@@ -20,6 +20,8 @@ from mailraft.cluster.doctor.domain_records import LOOKUP_ADVICE, RecordChecker
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.postfix import find_gateway
+from mailraft.cluster.doctor.postfix_instance import Postfix
+from mailraft.cluster.doctor.programs import ProgramError
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.fields import is_local_listener
@@ -62,7 +64,7 @@ def _check_domain(
         web, server = None, assume_server(f"mail.{domain}")
     else:
         web = next((each.settings for each in host.select(WebSettings)), None)
-        server = _describe_server(gateway, web)
+        server = _describe_server(host, gateway, web)
     checker = RecordChecker(lookup, server.hostname)
     for record in list_records(domain, server):
         yield checker.check(record)
@@ -78,7 +80,9 @@ def _check_certificate(web: WebSettings, name: str) -> Iterator[Finding]:
             yield Finding.warning(name, message, f"obtain a certificate that also covers {name}")
 
 
-def _describe_server(gateway: GatewaySettings, web: WebSettings | None) -> PublicServer:
+def _describe_server(
+    host: DiagnosedHost, gateway: GatewaySettings, web: WebSettings | None
+) -> PublicServer:
     hostname = parse_dns_name(gateway.name)
     if web is not None and web.mail_endpoints:
         return PublicServer(hostname, web.endpoints, web.url)
@@ -97,4 +101,14 @@ def _describe_server(gateway: GatewaySettings, web: WebSettings | None) -> Publi
     }
     if gateway.postfix_sasl_address:
         ports["submission"] = None
+        if _serves_port_465(host):
+            ports["submissions"] = None
     return PublicServer(hostname, build_endpoints(hostname, ports))
+
+
+def _serves_port_465(host: DiagnosedHost) -> bool:
+    try:
+        services = Postfix(host.postfix_directory).list_smtp_services()
+    except ProgramError:
+        return False  # The check of Postfix reports the cause.
+    return any(each.address.endswith(":465") for each in services)

@@ -212,6 +212,9 @@ class _PostfixChecks:
     def _check_policy_service(self) -> Finding:
         address = self._gateway.postfix_policy_address
         for name, value in self._postfix.parameters.items():
+            # From Postfix 3.10, the default of this parameter repeats the restriction lists.
+            if name == "proxy_read_maps":
+                continue
             for word, argument in pairwise(split_list(value)):
                 endpoint = "".join(split_list(argument.strip("{}"))[:1])
                 is_chrooted = self._is_smtpd_chrooted
@@ -246,6 +249,12 @@ class _PostfixChecks:
                 wrong["smtpd_sasl_type"] = "dovecot"
             if not self._reaches(endpoint, address, is_chrooted=is_chrooted):
                 wrong["smtpd_sasl_path"] = _format_endpoint(address).removeprefix("unix:")
+            # Behind the PROXY protocol, a load balancer may have terminated TLS.
+            is_direct = not values.get("smtpd_upstream_proxy_protocol")
+            has_implicit_tls = values.get("smtpd_tls_wrappermode", "").lower() == "yes"
+            if service.address.endswith(":465") and is_direct and not has_implicit_tls:
+                advice = self._advise("-P", f"{service.name}/inet/smtpd_tls_wrappermode=yes")
+                yield Finding.warning(subject, "clients expect implicit TLS on port 465", advice)
             if not wrong:
                 yield Finding.ok(subject, "the gateway authenticates its users")
                 continue

@@ -153,6 +153,7 @@ class Description(SettingsTable):
     cores: Cores = 1
     port: int = Field(default=7400, ge=1024, le=65_000)
     pop3: bool = False
+    submissions: bool = False  # This is submission on port 465, which a new description enables.
     backup: BackupDescription | None = None
     node: Settings
     gateway: Settings

@@ -17,7 +17,7 @@ from mailraft.cluster.setup import host_files, identities
 from mailraft.cluster.setup.description import Description
 from mailraft.cluster.setup.directory import SetupDirectory
 from mailraft.cluster.setup.host_plan import HostPlan
-from mailraft.cluster.setup.installer import paths
+from mailraft.cluster.setup.installer import paths, submissions
 from mailraft.cluster.setup.installer.manifest import FileEntry, Manifest, Service
 from mailraft.cluster.setup.installer.postfix import combine_values
 from mailraft.cluster.setup.process_settings import (
@@ -210,4 +210,6 @@ def _build_postfix_fields(description: Description) -> dict[str, Any]:
     for name, value in description.postfix.items():
         table = overrides if "/" in name else main
         table[name] = combine_values(name, table.get(name, ""), value)
+    if description.submissions:
+        submissions.add_service(master, overrides)
     return {"postfix_main": main, "postfix_master": master, "postfix_overrides": overrides}

@@ -17,6 +17,7 @@ _HOST_NAME = re.compile(r"\w+_(interfaces|directory)|mail_owner|setgid_group|def
 _SERVICES = {
     "smtp/inet": "smtp inet n - y - - smtpd",
     "submission/inet": "submission inet n - y - - smtpd",
+    "submissions/inet": "submissions inet n - y - - smtpd",
     "cleanup/unix": "cleanup unix n - y - 0 cleanup",
     "qmgr/unix": "qmgr unix n - n 300 1 qmgr",
     "rewrite/unix": "rewrite unix - - y - - trivial-rewrite",

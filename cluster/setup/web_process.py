@@ -14,6 +14,7 @@ from mailraft.cluster.process.settings.fields import SettingsTable, is_local_lis
 from mailraft.cluster.process.settings.gateway.logins import LoginBackendSettings
 from mailraft.cluster.process.settings.web import MailEndpointSettings
 from mailraft.cluster.setup.description import Description, HostDescription, merge
+from mailraft.cluster.setup.installer import submissions
 from mailraft.web.endpoints import EndpointTls, MailEndpoint, MailEndpoints, MailProtocol
 
 HTTPS_PORT, SUBMISSION_PORT = 443, 587
@@ -83,6 +84,10 @@ def list_endpoints(description: Description) -> MailEndpoints:
                 endpoints.append(MailEndpoint(protocol, name, port, tls))
         except ValueError as error:
             raise SettingsError(f"bad setting gateway.{setting}: {error}") from None
+    if description.submissions:
+        endpoints.append(
+            MailEndpoint(MailProtocol.SUBMISSION, name, submissions.PORT, EndpointTls.IMPLICIT)
+        )
     submission = MailEndpoint(MailProtocol.SUBMISSION, name, SUBMISSION_PORT, EndpointTls.STARTTLS)
     return MailEndpoints((*endpoints, submission))
 

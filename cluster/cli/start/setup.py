@@ -195,7 +195,7 @@ def setup(
             # A cluster that already runs must not start to listen on another port unasked.
             initial_values={}
             if adopt or file_status.exists(SetupDirectory(directory).map)
-            else {"web": {}},
+            else {"submissions": True, "web": {}},
         )
         options = procedure.SetupOptions(
             directory=SetupDirectory(directory),

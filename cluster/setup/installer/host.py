@@ -9,6 +9,7 @@ import os
 import pwd
 import shutil
 import socket
+import ssl
 import subprocess
 import time
 import urllib.parse
@@ -16,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from . import postfix_check
+from . import postfix_check, submissions
 from .errors import InstallError
 
 COMMAND_DEADLINE_S = 900.0
@@ -161,7 +162,8 @@ class Host:
         """Return the last line of an SMTP server's greeting, or "" if it sends none."""
         with (
             suppress(OSError),
-            socket.create_connection((address, port), SMTP_DEADLINE_S) as connection,
+            socket.create_connection((address, port), SMTP_DEADLINE_S) as plain,
+            _start_tls(plain) if port == submissions.PORT else plain as connection,
             connection.makefile("rb") as lines,
         ):
             greeting = next((each for each in lines if each[3:4] != b"-"), b"")
@@ -182,6 +184,14 @@ class Host:
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
+
+
+def _start_tls(connection: socket.socket) -> ssl.SSLSocket:
+    # Nothing secret is sent, and the certificate does not cover the host's local addresses.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context.wrap_socket(connection)
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:

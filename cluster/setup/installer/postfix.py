@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+from . import submissions
 from .context import Installation
 from .errors import RefusedError
 from .postfix_check import NO_GREETING
@@ -57,12 +58,14 @@ class PostfixPlan:
         self.conflicts: list[str] = []
         manifest = run.manifest
         self._wanted = {**manifest.postfix_main, **manifest.postfix_overrides}
+        self._services = dict(manifest.postfix_master)
+        self._yield_port_465()
         for key in self._current:
             # A service of a Dovecot installation often overrides the SASL socket.
             service, _, name = key.rpartition("/")
             if service and name in _REQUIRED and name in manifest.postfix_main:
                 self._wanted.setdefault(key, manifest.postfix_main[name])
-        for key, line in manifest.postfix_master.items():
+        for key, line in self._services.items():
             if key not in self._current:
                 self.changes[key] = line
         for key, value in self._wanted.items():
@@ -72,11 +75,13 @@ class PostfixPlan:
                 self._plan_value(key, value)
         self.removals: list[str] = []
         for key, value in self._previous.items():
-            if key not in self._wanted and self._current.get(key) == value:
+            is_wanted = key in self._wanted or key in self._services
+            if not is_wanted and self._current.get(key) == value:
                 if key not in self._packaged:
                     self.removals.append(key)
                 elif self._packaged[key] != value:
                     self.changes[key] = self._packaged[key]
+        self._plan_port_465()
         self._plan_local_domains()
         if self._current.get("inet_interfaces") in ("loopback-only", "localhost", "127.0.0.1"):
             self._notes.append("Postfix accepts no mail from other hosts: see its inet_interfaces")
@@ -123,10 +128,72 @@ class PostfixPlan:
             if not self._is_new:
                 run.back_up(MAIN_CF)
                 run.back_up(MASTER_CF)
+            if submissions.SERVICE in self.changes:
+                self._record_new_submissions()
             for option, arguments in commands.items():
                 run.host.run("postconf", option, *arguments)
-        run.state.postfix, run.state.postfix_is_new = self._wanted, False
+        run.state.postfix = dict(self._wanted)
+        if submissions.SERVICE in self._services and not run.options.dry_run:
+            # With the exact entry on record, the installer of 0.6.0 removes it in a downgrade.
+            entry = run.host.run("postconf", "-M", submissions.SERVICE)
+            run.state.postfix[submissions.SERVICE] = entry.strip()
+        run.state.postfix_is_new = False
         run.save_state()
+
+    def _record_new_submissions(self) -> None:
+        """Keep a resumed run from taking the new service for the administrator's."""
+        recorded = self._run.state.postfix
+        recorded[submissions.SERVICE] = self.changes[submissions.SERVICE]
+        for key, source in submissions.map_shared_keys(recorded).items():
+            recorded[key] = recorded[source]
+        self._run.save_state()
+
+    def _yield_port_465(self) -> None:
+        """Leave port 465 to the administrator's own service, or to another program."""
+        if submissions.SERVICE not in self._services:
+            return
+        existing = submissions.find_service(self._current)
+        if existing == submissions.SERVICE and existing in self._run.state.postfix:
+            return
+        if existing:
+            self._notes.append(f"Postfix keeps its own service {existing} on port 465")
+        elif self._run.host.is_port_in_use(f"[::]:{submissions.PORT}"):
+            # master(8) exits if it cannot bind one of its ports, which would stop all mail.
+            self._notes.append(
+                "Postfix does not serve port 465, because another program listens on it; unless "
+                "that program accepts submissions, run `mailraft setup` with "
+                "`--set submissions=false`, so that mail clients are not directed to it"
+            )
+        else:
+            return
+        del self._services[submissions.SERVICE]
+        sources = submissions.map_shared_keys(self._wanted)
+        derived = {key: self._wanted[source] for key, source in sources.items()}
+        derived |= submissions.OWN_OVERRIDES
+        for key in [each for each in self._wanted if each.startswith(f"{submissions.SERVICE}/")]:
+            # The description can set overrides for the administrator's service of the same name.
+            is_explicit = key in self._previous or self._wanted[key] != derived.get(key)
+            if existing != submissions.SERVICE or not is_explicit:
+                del self._wanted[key]
+
+    def _plan_port_465(self) -> None:
+        """Give a new service on port 465 the local edits of port 587, or remove an obsolete one."""
+        service = submissions.SERVICE
+        if service in self.changes and submissions.STARTTLS_SERVICE in self._current:
+            entry = self._current[submissions.STARTTLS_SERVICE]
+            self.changes[service] = submissions.derive_entry(entry)
+            for key, source in submissions.map_shared_keys(self._current).items():
+                if self._wanted.get(key) not in (None, self._wanted.get(source)):
+                    continue  # The description has a value for this port alone.
+                self.changes.pop(key, None)
+                if source in self.changes:
+                    self.changes[key] = self.changes[source]
+                elif source in self.removals:
+                    self.removals.append(key)
+        is_obsolete = service in self._previous and service not in self._services
+        # Without its overrides, the service would speak plain SMTP on that port.
+        if is_obsolete and service in self._current and service not in self.removals:
+            self.removals.append(service)
 
     def _build_commands(self) -> dict[str, list[str]]:
         """Return the arguments of postconf that make the changes, by their option."""

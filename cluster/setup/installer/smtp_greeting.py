@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 
+from . import submissions
 from .context import Installation
 from .errors import InstallError
 
@@ -19,7 +20,7 @@ _LOOPBACK = ("127.0.0.1", "::1")
 
 
 def require_greetings(run: Installation) -> None:
-    """Raise InstallError unless the services on the ports 25 and 587 send their greeting."""
+    """Raise InstallError unless the services on the ports 25, 465 and 587 send a greeting."""
     host = run.host
     deadline = host.now() + min(_WAIT_S, run.options.timeout_s)
     for name, addresses, port in _list_services(run):
@@ -40,16 +41,20 @@ def _list_services(run: Installation) -> list[tuple[str, list[str], int]]:
     # A changed inet_interfaces takes effect only at the next restart.
     interfaces = re.findall(r"[^\s,\[\]]+", main.get("inet_interfaces", ""))
     default = [*_LOOPBACK, *(each for each in interfaces if each not in ("all", "loopback-only"))]
+    ports = dict(_PORTS)
+    # The administrator's own service on port 465 may require a client certificate.
+    if submissions.SERVICE in run.state.postfix:
+        ports["submissions"] = submissions.PORT
     services = []
     for line in run.host.run("postconf", "-M").splitlines():
         name, kind, *fields = line.split()
         address, _, port = name.rpartition(":")
-        if kind != "inet" or port not in _PORTS or fields[5] not in ("smtpd", "postscreen"):
+        if kind != "inet" or port not in ports or fields[5] not in ("smtpd", "postscreen"):
             continue
         protocol = f"{fields[5]}_upstream_proxy_protocol"
         # Such a service waits for the header of a load balancer before it greets.
         if not overrides.get(f"{name}/inet/{protocol}", main.get(protocol)):
-            services.append((name, [address.strip("[]")] if address else default, _PORTS[port]))
+            services.append((name, [address.strip("[]")] if address else default, ports[port]))
     return services
 
 

@@ -103,7 +103,7 @@ def test_logins_and_endpoints_follow_the_gateways(admin: Administrator) -> None:
     admin.setup(*(f"--set=gateway.{each}" for each in settings))
     values = admin.read_settings("mail1", SETTINGS)
     assert (values["login_backends"], values["master_users"]) == (["hook"], ["root"])
-    assert [each["port"] for each in values["mail_endpoints"]] == [1993, 4190, 587]
+    assert [each["port"] for each in values["mail_endpoints"]] == [1993, 4190, 465, 587]
     assert admin.read_bundle("mail1")[f"{paths.WEB_SETTINGS_DIRECTORY}/hook.secret"] == b"secret"
 
 
