@@ -184,8 +184,8 @@ setup: $(VENV) ## grow, shrink, renew and back up clusters from the bundles of `
 	@$(PYTEST) tests/system/setup
 
 .PHONY: hosts
-hosts: $(VENV) ## follow docs/mail-server.md on Debian containers with systemd (needs root)
-	@$(PYTEST) tests/system/hosts --exitfirst -s -v
+hosts: $(VENV) ## follow docs/mail-server.md and upgrade Debian, in containers (needs root; TRIAL)
+	@$(PYTEST) tests/system/hosts$(TRIAL:%=/test_%.py) --exitfirst -s -v
 
 .PHONY: rspamd
 rspamd: $(VENV) ## train a private rspamd, and sign and filter mail as in docs/dns.md (needs root)

@@ -178,6 +178,13 @@ class Machine:
             )
         wait_until(self._has_booted, f"{self.name} to boot", BOOT_DEADLINE_S)
 
+    def complete_reboot(self) -> None:
+        """Start the machine after it has shut down, which systemd-nspawn leaves to its caller."""
+        assert self._nspawn is not None
+        self._nspawn.wait(BOOT_DEADLINE_S)
+        self.kill()
+        self.boot()
+
     def _has_booted(self) -> bool:
         assert self._nspawn is not None
         assert self._nspawn.poll() is None, self.root.with_name("console.log").read_text()
@@ -232,16 +239,17 @@ class Machine:
 
 @contextmanager
 def create_machines(
-    base: Path, directory: Path, addresses: Mapping[str, str]
+    bases: Mapping[str, Path], directory: Path, addresses: Mapping[str, str]
 ) -> Iterator[dict[str, Machine]]:
-    """Yield a machine for each name, connected by a bridge but not yet booted."""
+    """Yield a machine for each root in `bases`, connected by a bridge but not yet booted."""
     switch = f"mailraft-{os.getpid()}"
     with ExitStack() as stack:
         _run("ip", "netns", "add", switch)
         stack.callback(_run, "ip", "netns", "delete", switch)
         _run("ip", "-n", switch, "link", "add", "bridge0", "up", "type", "bridge")
         machines = {}
-        for name, address in addresses.items():
+        for name, base in bases.items():
+            address = addresses[name]
             namespace = f"{switch}-{name}"
             _run("ip", "netns", "add", namespace)
             stack.callback(_run, "ip", "netns", "delete", namespace)
