@@ -2,6 +2,8 @@
 
 # Both names are relative to the package `mailraft`.
 MOVED_MODULES = {
+    "accounts.management": "accounts.administration.accounts",
+    "accounts.new_names": "accounts.administration.name_warnings",
     "client.aio.mutations": "client.aio.messages",
     "client.async_base": "client.aio.base",
     "client.async_bodies": "client.aio.bodies",

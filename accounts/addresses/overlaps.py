@@ -52,18 +52,20 @@ class NameOverlap(NamedTuple):
 
 
 class OverlapDirectory(DirectorySnapshot):
-    """A snapshot of all names that finds overlaps without reading the store.
+    """A snapshot that finds the overlaps among the names that it holds.
 
     Only gateways know in which domains `user@domain` maps to `user`. Here that applies to every
     domain that occurs in the name of an account or an alias.
     """
 
-    def __init__(self, mail: AsyncClient, entries: Iterable[DirectoryEntry]) -> None:
+    def __init__(
+        self, mail: AsyncClient, entries: Iterable[DirectoryEntry], *, is_partial: bool = False
+    ) -> None:
         self._name_domains: set[str] = set()
         # The levels are user, domain and extension, so that a check does not visit the `info` of
         # every other domain.
         self._names: defaultdict[str, dict[str, dict[str, dict[str, None]]]] = defaultdict(dict)
-        super().__init__(mail, entries, ())
+        super().__init__(mail, entries, (), is_partial=is_partial)
 
     def assume(self, entry: DirectoryEntry) -> None:
         super().assume(entry)

@@ -1,40 +1,54 @@
-"""Lists, creates, changes and deletes the accounts and team mailboxes of a caller's domains."""
+"""Lists, creates, changes and deletes the accounts and team mailboxes of a caller's domains.
+
+With `dry_run`, a function changes nothing, but raises the errors that the change would raise.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import deepcopy
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
-from mailraft.accounts import management, search
+from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.administration import passwords
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.errors import (
-    AuthorityLimitError,
     InvalidValueError,
     NameInUseError,
-    attribute_errors,
 )
 from mailraft.accounts.administration.locks import hold_locks
+from mailraft.accounts.administration.mailbox_setup import MailboxSetup
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.administration.names import check_search_text, parse_new_name, reserve_name
+from mailraft.accounts.administration.quotas import AccountLimits, check_quota, complete_quota
 from mailraft.accounts.administration.shares import build_policy
+from mailraft.accounts.aliases.former_addresses import FormerAddress
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.deletion import AccountDeletion
-from mailraft.accounts.management import AccountLimits, CreatedAccount
+from mailraft.accounts.dry_run import check_new_account
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares import teams
+from mailraft.accounts.shares.grants import require_sharing
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.client import errors
-from mailraft.common.sizes import format_size
 from mailraft.v1.account_pb2 import Account
+from mailraft.wire import feature_levels
 from mailraft.wire.addresses import fold
 
-QUOTA_MAX: Final = 2**53 - 1  # JSON parsers agree on integers up to this one (RFC 8259 section 6).
 NEW_MEMBERS_MAX: Final = 100
 # This attribute lets the retry of an interrupted creation recognize its own account.
 CREATION_ATTRIBUTE: Final = "mailraft.creation"
 _UNSPECIFIED: Final = AccountLimits()
+_ONLY_INBOX: Final = MailboxSetup()
+
+
+class CreatedAccount(NamedTuple):
+    """A new account, with the warnings about its name. In a dry run it has only its id."""
+
+    account: Account
+    warnings: list[str]
 
 
 async def list_accounts(
@@ -65,18 +79,42 @@ async def create_account(
     wanted: AccountLimits = _UNSPECIFIED,
     password: str | None = None,
     *,
+    setup: MailboxSetup = _ONLY_INBOX,
     creation_id: str = "",
+    names: NewNameCheck | None = None,
+    dry_run: bool = False,
 ) -> CreatedAccount:
-    """Create an account. A call with the same `creation_id` completes an interrupted one."""
+    """Create an account. A call with the same `creation_id` completes an interrupted one.
+
+    A caller that creates many accounts passes the same `names`. If the name is in use, an operator
+    gets AccountExistsError, and any other caller gets NameInUseError.
+    """
     name = parse_new_name(context, account_id, is_alias=False)
-    wanted = await _complete_quota(context, wanted)
-    stored = "" if password is None else await passwords.hash_new_password(name, password)
-    created = await _create(context, name, wanted, {}, creation_id)
+    await setup.check(context)
+    stored = ""
+    if password is not None:
+        stored = await passwords.hash_new_password(context, name, password)
+    created = await _create(context, name, wanted, {}, creation_id, names, dry_run=dry_run)
+    if dry_run or not (stored or setup.has_defaults):
+        return created
     client = context.bind_client(created.account)
     # A retry must not undo a later change of the password.
     if stored and all(each.name for each in await client.list_passwords(name)):
         await client.set_password(name, stored)
+    await setup.apply(context, created.account)
     return created._replace(account=await context.find_account(name))
+
+
+async def ensure_account(
+    context: AdminContext, account_id: str, names: NewNameCheck, *, dry_run: bool = False
+) -> list[str]:
+    """Create an account unless its name is in use, and return the warnings about a new name."""
+    if await read_account(context.client, account_id) is not None:
+        return []
+    try:
+        return (await create_account(context, account_id, names=names, dry_run=dry_run)).warnings
+    except (errors.AccountExistsError, NameInUseError):
+        return []
 
 
 async def create_team(
@@ -85,18 +123,37 @@ async def create_team(
     members: Sequence[str],
     wanted: AccountLimits = _UNSPECIFIED,
     *,
+    setup: MailboxSetup = _ONLY_INBOX,
     creation_id: str = "",
+    may_exist: bool = False,
+    dry_run: bool = False,
 ) -> CreatedAccount:
-    """Create a team mailbox. A call with the same `creation_id` completes an interrupted one."""
+    """Create a team mailbox. A call with the same `creation_id` completes an interrupted one.
+
+    With `may_exist`, an existing team mailbox only gets the members.
+    """
+    await require_sharing(context.client)
     name = parse_new_name(context, account_id, is_alias=False)
-    wanted = await _complete_quota(context, wanted)
-    if len(members) > NEW_MEMBERS_MAX:
+    await setup.check(context)
+    if len(members) > NEW_MEMBERS_MAX and not context.is_operator:
         raise InvalidValueError(f"add at most {NEW_MEMBERS_MAX} members at a time", "members")
-    with attribute_errors("members"), use_delimiter(context.delimiter):
+    existing = await read_account(context.client, name) if may_exist else None
+    with context.attribute_errors("members"), use_delimiter(context.delimiter):
+        # A mistyped name must not open a user's own mail to the members.
+        if existing is not None and TEAM_ATTRIBUTE not in existing.attributes:
+            raise errors.AccountExistsError("an account with this id already exists")
         grantees = await teams.resolve_members(context.client, name, members, build_policy(context))
-        created = await _create(context, name, wanted, {TEAM_ATTRIBUTE: "true"}, creation_id)
-        await teams.admit_members(context.client, name, created.account.incarnation, grantees)
-    return created._replace(account=await context.find_account(name))
+        if existing is None:
+            attributes = {TEAM_ATTRIBUTE: "true"}
+            team = await _create(context, name, wanted, attributes, creation_id, dry_run=dry_run)
+        else:
+            team = CreatedAccount(await context.find_changeable_account(name), [])
+        if dry_run:
+            return team
+        if existing is None:
+            await setup.apply(context, team.account)
+        await teams.admit_members(context.client, name, team.account.incarnation, grantees)
+    return team._replace(account=await context.find_account(name))
 
 
 async def _create(
@@ -105,19 +162,56 @@ async def _create(
     wanted: AccountLimits,
     attributes: dict[str, str],
     creation_id: str,
+    names: NewNameCheck | None = None,
+    *,
+    dry_run: bool,
 ) -> CreatedAccount:
+    """Store a new account. Every way in which an administrator creates one leads here."""
+    check_quota(context, wanted)
     if creation_id:
         attributes = attributes | {CREATION_ATTRIBUTE: creation_id}
         existing = await read_account(context.client, name)
         if existing is not None and existing.attributes.get(CREATION_ATTRIBUTE) == creation_id:
             return CreatedAccount(await context.find_changeable_account(name), [])
-    async with reserve_name(context, name, is_alias=False) as names:
+    with use_delimiter(context.delimiter):
         try:
-            return await management.create_account(
-                context.client, name, wanted, attributes=attributes, names=names
-            )
-        except errors.AccountExistsError:
-            raise NameInUseError(f"{name} already exists", "id") from None
+            former = await FormerAddress.find(context.client, name, context.policy.domains)
+            async with reserve_name(context, name, is_alias=False, replaces_alias=bool(former)):
+                account = await _store(context, name, wanted, attributes, former, dry_run=dry_run)
+        except errors.AccountExistsError as error:
+            if context.is_operator:
+                raise
+            raise NameInUseError(f"{name} cannot be created: {error.message}", "id") from None
+        if former is not None:
+            return CreatedAccount(account, former.describe(context.can_see))
+        names = names or NewNameCheck(context.client, can_see=context.can_see)
+        return CreatedAccount(account, await names.check_account(name))
+
+
+async def _store(
+    context: AdminContext,
+    name: str,
+    wanted: AccountLimits,
+    attributes: dict[str, str],
+    former: FormerAddress | None,
+    *,
+    dry_run: bool,
+) -> Account:
+    if dry_run:
+        if former is None:
+            await check_new_account(context.client, name)
+        return Account(account_id=name)
+    wanted = await complete_quota(context, wanted)
+    if former is not None:
+        await former.redirect_aliases(context.client)
+    return await context.client.create_account(
+        name,
+        max_bytes=wanted.max_bytes,
+        max_messages=wanted.max_messages,
+        attributes=attributes,
+        undelete_window_ms=wanted.undelete_window_ms or 0,
+        replaced_alias_targets=[former.target] if former else (),
+    )
 
 
 async def update_account(
@@ -127,23 +221,54 @@ async def update_account(
     *,
     disabled: bool | None = None,
     etag: str = "",
+    dry_run: bool = False,
 ) -> Account:
-    """Change the specified values. The gateways close the connections of a disabled account."""
-    found = await context.find_changeable_account(account_id)
-    name = found.account_id
-    context = context.for_incarnation(name, found.incarnation)
-    async with hold_locks(context, fold(name)):
-        account = await context.find_account(name)
-        check_etag(account.etag, etag)
-        # A form sends back a quota that an admin with a higher limit may have set.
-        if wanted.max_bytes == account.quota.max_bytes:
-            wanted = replace(wanted, max_bytes=None)
-        _check_quota(context, wanted)
-        if wanted != _UNSPECIFIED:
-            await management.update_limits(context.client, name, wanted)
-        if disabled is not None:
-            await management.set_disabled(context.client, name, disabled=disabled)
-        return await context.find_account(name)
+    """Change the specified values. The gateways close the connections of a disabled account.
+
+    A quota below the usage removes no mail.
+    """
+    if disabled is not None:
+        level = (await context.client.capabilities()).feature_level
+        feature_levels.require(feature_levels.SESSIONS, level)
+    account = await context.find_changeable_account(account_id)
+    name = account.account_id
+    check_etag(account.etag, etag)
+    # A form sends back a quota that an admin with a higher limit may have set.
+    if wanted.max_bytes == account.quota.max_bytes:
+        wanted = replace(wanted, max_bytes=None)
+    check_quota(context, wanted)
+    changes_login = disabled not in (None, account.disabled)
+    if dry_run or (wanted == _UNSPECIFIED and not changes_login):
+        return _predict_update(account, wanted, disabled)
+    if etag and wanted == _UNSPECIFIED:
+        # DisableAccount has no etag, so a write of the same quota decides between two callers.
+        wanted = AccountLimits(max_messages=account.quota.max_messages)
+    context = context.for_incarnation(name, account.incarnation)
+    client = context.client
+    if wanted != _UNSPECIFIED:
+        await client.update_account(
+            name,
+            max_bytes=wanted.max_bytes,
+            max_messages=wanted.max_messages,
+            undelete_window_ms=wanted.undelete_window_ms,
+            etag=etag,
+        )
+    if changes_login:
+        await (client.disable_account if disabled else client.enable_account)(name)
+    return await context.find_account(name)
+
+
+def _predict_update(account: Account, wanted: AccountLimits, disabled: bool | None) -> Account:
+    after = deepcopy(account)
+    if wanted.max_bytes is not None:
+        after.quota.max_bytes = wanted.max_bytes
+    if wanted.max_messages is not None:
+        after.quota.max_messages = wanted.max_messages
+    if wanted.undelete_window_ms is not None:
+        after.undelete_window_ms = wanted.undelete_window_ms
+    if disabled is not None:
+        after.disabled = disabled
+    return after
 
 
 async def delete_account(
@@ -164,27 +289,3 @@ async def delete_account(
         check_etag(account.etag, etag)
         await replace(deletion, account=account).run(context.client)
     return [each for each in deletion.alias_changes if context.can_see(each.holder.name)]
-
-
-async def _complete_quota(context: AdminContext, wanted: AccountLimits) -> AccountLimits:
-    """Fill in the cluster's default quota, reduced to the largest one that the caller may set."""
-    _check_quota(context, wanted)
-    defaults = (await context.client.cluster_map()).policy
-    if wanted.max_bytes is None:
-        bounds = (defaults.default_max_bytes, context.authority.max_quota_bytes)
-        wanted = replace(wanted, max_bytes=min(filter(None, bounds), default=0))
-    if wanted.max_messages is None:
-        wanted = replace(wanted, max_messages=defaults.default_max_messages)
-    return wanted
-
-
-def _check_quota(context: AdminContext, wanted: AccountLimits) -> None:
-    for field, value in (("max_bytes", wanted.max_bytes), ("max_messages", wanted.max_messages)):
-        if value is not None and not 0 <= value <= QUOTA_MAX:
-            raise InvalidValueError(f"the quota must be from 0 to {QUOTA_MAX}", field)
-    largest = context.authority.max_quota_bytes
-    if largest is not None and wanted.max_bytes is not None and not 0 < wanted.max_bytes <= largest:
-        raise AuthorityLimitError(
-            f"the quota must be at most {format_size(largest)}, and cannot be unlimited",
-            "max_bytes",
-        )

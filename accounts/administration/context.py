@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Self
 
@@ -16,6 +16,7 @@ from mailraft.accounts.administration.errors import (
     AdministrationError,
     NotPermittedError,
     StateConflictError,
+    attribute_errors,
 )
 from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.logins.web_documents import is_admin
@@ -79,6 +80,10 @@ class AdminContext:
         if not self.is_operator:
             raise error
         self.warn(error.message)
+
+    def attribute_errors(self, field: str) -> AbstractContextManager[None]:
+        """Attribute the errors of a rule to a field. An operator gets them with their hints."""
+        return nullcontext() if self.is_operator else attribute_errors(field)
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
         """Return a context in which any other account with this id counts as missing."""

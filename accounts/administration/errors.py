@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from mailraft.common.errors import ClusterError
+from mailraft.common.errors import ClusterError, ExitCode
 
 
 class AdministrationError(ClusterError):
@@ -19,6 +19,7 @@ class AdministrationError(ClusterError):
 class InvalidValueError(AdministrationError):
     """A value is malformed, or refers to something that does not exist."""
 
+    exit_code = ExitCode.USAGE
     reason = "INVALID_VALUE"
 
 

@@ -1,4 +1,4 @@
-"""Serializes a check and the write that depends on it, across all web processes.
+"""Serializes a check and the write that depends on it, across all processes.
 
 The names of a domain are spread over all shards, so no single write can enforce a limit on their
 number. A lock is an expiring document, so that the loss of its holder blocks nobody for long.
@@ -12,19 +12,24 @@ import random
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.queue.entries import now_ms
-from mailraft.client import DeleteDocument, PutDocument, errors
+from mailraft.client import AsyncClient, DeleteDocument, PutDocument, errors
 from mailraft.wire.name_search import WEB_ACCOUNT
+
+if TYPE_CHECKING:
+    from mailraft.accounts.administration.context import AdminContext
 
 PREFIX: Final = "web/locks/"
 WAIT_MAX_S: Final = 10.0
 # The lease outlasts the work by a margin for clock skew and for a write that is still in flight.
 WORK_MAX_S: Final = 15.0
 LEASE_MS: Final = 30_000
-_PAUSE_MIN_S, _PAUSE_MAX_S = 0.02, 0.5
+# An operator outwaits the lease of a killed command, and the other commands of a parallel script.
+OPERATOR_WAIT_MAX_S: Final = 90.0
+_PAUSE_MIN_S: Final = 0.02
+_PAUSE_MAX_S: Final = 0.5
 
 
 @asynccontextmanager
@@ -32,12 +37,23 @@ async def hold_locks(context: AdminContext, *keys: str) -> AsyncIterator[None]:
     """Hold all of the locks, which are acquired atomically so that they cannot deadlock.
 
     Raises OverloadedError if they stay in use, and DeadlineExceededError if the work is too slow.
+    The work of an operator has no deadline, and proceeds without locks that cannot be acquired.
     """
     names = sorted({PREFIX + hashlib.sha256(each.encode()).hexdigest() for each in keys})
-    etag, started_s = await _acquire(context, names)
+    client = context.client
+    etag = ""
+    timeout_s = None
+    if not context.is_operator:
+        etag, started_s = await _acquire(client, names, WAIT_MAX_S)
+        timeout_s = started_s + WORK_MAX_S - time.monotonic()
+    else:
+        try:
+            etag, _ = await _acquire(client, names, OPERATOR_WAIT_MAX_S)
+        except errors.MailraftError as error:
+            context.warn(f"the change is not protected against a concurrent one: {error.message}")
     may_still_commit = False
     try:
-        async with asyncio.timeout(started_s + WORK_MAX_S - time.monotonic()):
+        async with asyncio.timeout(timeout_s):
             yield
     except TimeoutError:
         may_still_commit = True
@@ -46,23 +62,24 @@ async def hold_locks(context: AdminContext, *keys: str) -> AsyncIterator[None]:
         may_still_commit = True
         raise
     finally:
-        if not may_still_commit:
+        if etag and not may_still_commit:
             with suppress(errors.MailraftError):  # The lease expires by itself.
-                await context.client.write_documents(
+                await client.write_documents(
                     WEB_ACCOUNT, [DeleteDocument(each, if_etag=etag) for each in names]
                 )
 
 
-async def _acquire(context: AdminContext, names: Sequence[str]) -> tuple[str, float]:
-    deadline_s, pause_s = time.monotonic() + WAIT_MAX_S, _PAUSE_MIN_S
+async def _acquire(client: AsyncClient, names: Sequence[str], wait_s: float) -> tuple[str, float]:
+    deadline_s = time.monotonic() + wait_s
+    pause_s = _PAUSE_MIN_S
     while (started_s := time.monotonic()) < deadline_s:
         expiry_ms = now_ms() + LEASE_MS
         changes = [PutDocument(each, expire_time_ms=expiry_ms, if_absent=True) for each in names]
         try:
-            return await context.client.write_documents(WEB_ACCOUNT, changes), started_s
+            return await client.write_documents(WEB_ACCOUNT, changes), started_s
         except errors.AccountNotFoundError:
             with suppress(errors.AccountExistsError):
-                await context.client.create_account(WEB_ACCOUNT)
+                await client.create_account(WEB_ACCOUNT)
         except errors.EtagMismatchError:
             pause_s = min(2 * pause_s, _PAUSE_MAX_S)
         await asyncio.sleep(random.uniform(0, pause_s))

@@ -10,6 +10,7 @@ from typing import Final
 from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
+from mailraft.accounts.addresses.typed import extract_address
 from mailraft.accounts.administration.context import AdminContext, is_storable
 from mailraft.accounts.administration.errors import (
     AuthorityLimitError,
@@ -18,11 +19,11 @@ from mailraft.accounts.administration.errors import (
     NotPermittedError,
 )
 from mailraft.accounts.administration.locks import hold_locks
-from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.shares.names import ANYONE
 from mailraft.wire import limits
 from mailraft.wire.addresses import MailAddress, fold, is_valid_domain
-from mailraft.wire.name_search import DOMAIN_INTENT_USER
+from mailraft.wire.name_search import DOMAIN_INTENT_USER, is_internal_account
 
 # Postfix routes by "%" and "!", "/" separates mailboxes, and "$" marks groups and hidden accounts.
 _FORBIDDEN: Final = re.compile(r"[^A-Za-z0-9.#&'*+=?^_`{}~\x80-\U0010ffff-]")
@@ -36,9 +37,22 @@ def check_search_text(text: str) -> None:
 
 
 def parse_new_name(context: AdminContext, text: str, *, is_alias: bool) -> str:
-    """Return the folded form of a new name, which needs no quoting in an address."""
+    """Return the folded form of a new name, which needs no quoting in an address.
+
+    An operator's name is kept as it is, because a service may use any text as an account id.
+    """
     field = _get_field(is_alias)
-    if problem := _find_problem(text, is_alias) or _find_problem(fold(text), is_alias):
+    if is_internal_account(fold(text)):
+        raise InvalidValueError(f"the name {text!r} is reserved for mailraft's own records", field)
+    # White space, which forms remove, or a final dot shows that the name was cut out wrongly.
+    if not context.is_operator and text == text.strip().removesuffix("."):
+        text = extract_address(text)
+    problem = _find_problem(text, is_alias) or _find_problem(fold(text), is_alias)
+    if context.is_operator:
+        if problem:
+            context.warn(f"{text!r} is used as given, but is no valid mail address: {problem}")
+        return text
+    if problem:
         raise InvalidValueError(problem, field)
     if not context.can_see(name := fold(text)):
         domains = ", ".join(context.authority.domains or ["none"])
@@ -53,8 +67,12 @@ def _find_problem(name: str, is_alias: bool) -> str:
         return "the address must not contain line breaks or invisible characters"
     if not is_storable(name, limits.ACCOUNT_ID_MAX_BYTES):
         return f"the address must have 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes"
+    if "@" in domain:
+        return "the address must contain only one @"
     if at and (not is_valid_domain(domain) or domain.startswith("[")):
         return f"{domain!r} is not a valid domain"
+    if local_part == "*":
+        return "* is no wildcard; the catch-all of a domain is an alias such as @example.org"
     if not local_part:
         return "" if is_alias else "the address needs a name before the @"
     return _find_local_part_problem(local_part, has_domain=bool(at))
@@ -72,12 +90,18 @@ def _find_local_part_problem(local_part: str, *, has_domain: bool) -> str:
 
 @asynccontextmanager
 async def reserve_name(
-    context: AdminContext, name: str, *, is_alias: bool
+    context: AdminContext, name: str, *, is_alias: bool, replaces_alias: bool = False
 ) -> AsyncIterator[NewNameCheck]:
     """Check that a name is unused and within the limits, and keep it so while it is stored.
 
     The result provides the warnings. It knows only names that the caller may see.
+
+    An operator needs no lock, because the store refuses a name that is in use, and an operator may
+    create another spelling of it.
     """
+    if context.is_operator:
+        yield NewNameCheck(context.client)
+        return
     authority = context.authority
     limit = authority.max_aliases if is_alias else authority.max_accounts
     kinds = (search.ALIAS,) if is_alias else (search.USER, search.TEAM)
@@ -87,7 +111,8 @@ async def reserve_name(
     if counted or (domain and context.create_resolver().create_directory().is_local(domain)):
         await search.count_names(context.client, kinds, authority.domains)
     async with hold_locks(context, name, *(f"@{each}" for each in counted)):
-        if existing := await context.create_resolver().find_name(name):
+        existing = await context.create_resolver().find_name(name)
+        if existing and (existing.is_account or not replaces_alias):
             kind = "an account" if existing.is_account else "an alias"
             raise NameInUseError(f"{name} already exists as {kind}", _get_field(is_alias))
         if limit is not None and await search.count_names(context.client, kinds, counted) >= limit:

@@ -16,7 +16,6 @@ from mailraft.accounts.administration.errors import (
     InvalidValueError,
     NameInUseError,
     StateConflictError,
-    attribute_errors,
 )
 from mailraft.accounts.administration.locks import hold_locks
 from mailraft.accounts.logins import passwords
@@ -39,21 +38,25 @@ def generate_password() -> str:
     return "-".join("".join(secrets.choice(_ALPHABET) for _ in range(5)) for _ in range(4))
 
 
-async def hash_new_password(account_id: str, password: str) -> str:
+async def hash_new_password(context: AdminContext, account_id: str, password: str) -> str:
     """Check a new password against the policy, and hash it outside the event loop."""
-    name = fold(account_id)
+    if problem := _find_weakness(fold(account_id), password):
+        verb = "should" if context.is_operator else "must"
+        context.refuse_or_warn(InvalidValueError(f"the password {verb} {problem}", "password"))
+    with context.attribute_errors("password"):
+        return await asyncio.wrap_future(_HASHING.submit(passwords.hash_password, password))
+
+
+def _find_weakness(name: str, password: str) -> str:
     if len(password) < PASSWORD_MIN_LENGTH:
-        problem = f"must have at least {PASSWORD_MIN_LENGTH} characters"
-    elif has_control_characters(password):
-        problem = "must not contain line breaks or other control characters"
-    elif len(set(password)) < _DISTINCT_CHARACTERS_MIN:
-        problem = f"must have at least {_DISTINCT_CHARACTERS_MIN} different characters"
-    elif password.casefold() in (name, *MailAddress.parse(name)):
-        problem = "must differ from the address, its name and its domain"
-    else:
-        with attribute_errors("password"):
-            return await asyncio.wrap_future(_HASHING.submit(passwords.hash_password, password))
-    raise InvalidValueError(f"the password {problem}", "password")
+        return f"have at least {PASSWORD_MIN_LENGTH} characters"
+    if has_control_characters(password):
+        return "not contain line breaks or other control characters"
+    if len(set(password)) < _DISTINCT_CHARACTERS_MIN:
+        return f"have at least {_DISTINCT_CHARACTERS_MIN} different characters"
+    if password.casefold() in (name, *MailAddress.parse(name)):
+        return "differ from the address, its name and its domain"
+    return ""
 
 
 async def list_passwords(context: AdminContext, account_id: str) -> Sequence[Password]:
@@ -62,15 +65,30 @@ async def list_passwords(context: AdminContext, account_id: str) -> Sequence[Pas
     return await context.bind_client(account).list_passwords(account.account_id)
 
 
-async def set_password(context: AdminContext, account_id: str, password: str) -> None:
-    """Set the main password of an account. Its device passwords stay valid."""
-    account = await _find_user(context, account_id)
-    await _store(context, account, "", await hash_new_password(account.account_id, password))
+async def set_password(
+    context: AdminContext,
+    account_id: str,
+    password: str,
+    *,
+    name: str = "",
+    is_hashed: bool = False,
+    dry_run: bool = False,
+) -> bool:
+    """Set one password, by default the main one, and return whether it replaces an earlier one.
+
+    With `is_hashed`, the password is a hash from another mail server.
+    """
+    account = await context.find_changeable_account(account_id, allow_own=True)
+    if is_hashed:
+        stored = passwords.convert_hash(password, account.account_id)
+    else:
+        stored = await hash_new_password(context, account.account_id, password)
+    return await store_hash(context, account, stored, name=name, dry_run=dry_run)
 
 
 async def create_device_password(context: AdminContext, account_id: str, name: str) -> str:
     """Store a generated password under an unused name, and return the password."""
-    account = await _find_user(context, account_id)
+    account = await context.find_changeable_account(account_id, allow_own=True)
     # A name that consists of dots could not be a segment of a URL.
     if not (name.strip(". ") and name.isprintable() and _is_password_name(name)):
         raise InvalidValueError(
@@ -78,37 +96,47 @@ async def create_device_password(context: AdminContext, account_id: str, name: s
             "name",
         )
     password = generate_password()
-    stored = await hash_new_password(account.account_id, password)
+    stored = await hash_new_password(context, account.account_id, password)
     async with hold_locks(context, fold(account.account_id)):
         if any(each.name == name for each in await list_passwords(context, account_id)):
             raise NameInUseError(f"there already is a device password named {name!r}", "name")
-        await _store(context, account, name, stored)
+        await store_hash(context, account, stored, name=name)
     return password
 
 
-async def delete_password(context: AdminContext, account_id: str, name: str) -> None:
+async def delete_password(
+    context: AdminContext, account_id: str, name: str, *, dry_run: bool = False
+) -> None:
     """Delete a device password, or the main password if `name` is "". Raises NotFoundError."""
     # Users must not lock themselves out.
     account = await context.find_changeable_account(account_id, allow_own=bool(name))
     if name and not _is_password_name(name):
         raise errors.PasswordNotFoundError("the account has no password with this name")
-    await passwords.delete_password(context.bind_client(account), account.account_id, name=name)
+    await passwords.delete_password(
+        context.bind_client(account), account.account_id, name=name, dry_run=dry_run
+    )
 
 
 def _is_password_name(name: str) -> bool:
     return is_storable(name, limits.PASSWORD_NAME_MAX_BYTES)
 
 
-async def _find_user(context: AdminContext, account_id: str) -> Account:
-    account = await context.find_changeable_account(account_id, allow_own=True)
+async def store_hash(
+    context: AdminContext, account: Account, stored: str, *, name: str = "", dry_run: bool = False
+) -> bool:
+    """Store a hash in a changeable account, and return whether it replaces an earlier one."""
     if TEAM_ATTRIBUTE in account.attributes:
-        raise StateConflictError("a team mailbox has no password; its members use their own")
-    return account
-
-
-async def _store(context: AdminContext, account: Account, name: str, stored: str) -> None:
-    client = context.bind_client(account)
+        if not context.is_operator:
+            raise StateConflictError("a team mailbox has no password; its members use their own")
+        context.warn(
+            f"{account.account_id} is a team mailbox, whose members use their own passwords; "
+            "anybody who knows this password can read it without being a member"
+        )
     try:
-        await passwords.set_password(client, account.account_id, stored, name=name)
+        return await passwords.set_password(
+            context.bind_client(account), account.account_id, stored, name=name, dry_run=dry_run
+        )
     except errors.LimitReachedError as error:
+        if context.is_operator:
+            raise
         raise StateConflictError(f"{error.message}; revoke a device password first") from None

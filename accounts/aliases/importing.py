@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
 from mailraft.accounts.addresses.snapshot import SnapshotResolver
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.aliases import table as alias_table
 from mailraft.accounts.aliases.alias_file import AliasLine
 from mailraft.accounts.aliases.references import list_entries
 from mailraft.accounts.aliases.table import InvalidAliasError
-from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import ProgressBar

@@ -12,8 +12,8 @@ from mailraft.accounts.addresses.directory import (
     with_forwarding,
 )
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
-from mailraft.accounts.new_names import NewNameCheck
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError, ExitCode
 from mailraft.wire import errors, limits

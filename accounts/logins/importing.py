@@ -8,20 +8,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from mailraft.accounts.administration import accounts
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.errors import AdministrationError
+from mailraft.accounts.administration.name_warnings import NewNameCheck
+from mailraft.accounts.administration.passwords import store_hash
+from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.logins.import_state import PasswordImportState
 from mailraft.accounts.logins.passwd_file import PasswdEntry
-from mailraft.accounts.new_names import NewNameCheck
-from mailraft.client import AsyncClient, Consistency
+from mailraft.client import Consistency
 from mailraft.passwords import hashes as passwords
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import errors, feature_levels, limits, tokens
+from mailraft.wire.name_search import TEAM_ATTRIBUTE
 
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.
 _LINE_ERRORS = (
     ValueError,
+    AdministrationError,
     errors.NotFoundError,
     errors.InvalidArgumentError,
     errors.AccountExistsError,
@@ -58,17 +65,20 @@ class AccountImport:
 
     def __init__(
         self,
-        client: AsyncClient,
+        context: AdminContext,
         *,
         create: bool,
         dry_run: bool,
         state: PasswordImportState | None = None,
     ) -> None:
         self._state = state
-        self._client, self._create, self._dry_run = client, create, dry_run
+        self._client = context.client
+        self._create = create
+        self._dry_run = dry_run
         self._report = AccountImportReport()
+        self._context = replace(context, warn=self._report.warnings.append)
         self._level = feature_levels.FIRST
-        self._new_names = NewNameCheck(client)
+        self._new_names = NewNameCheck(context.client)
 
     async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
         """Import all entries. Raises MailraftError if the cluster fails."""
@@ -108,23 +118,25 @@ class AccountImport:
             with suppress(ValueError):  # The lock matters more than a hash that cannot be used.
                 stored = self._convert_password(entry)
         existing = await self._find_account(account)
-        exists = existing is not None
-        if exists:
+        if existing is not None and TEAM_ATTRIBUTE in existing.attributes:
+            # A lock of the former shared login must not lock out the members either.
+            await self._update(entry, account)
+            self._add_notice(entry, "imported without a login, because it is a team mailbox")
+            return
+        if existing is not None:
             await self._check_existing(entry, account)
-        else:
-            await self._check_new(account)
         # Writing the same password again would undo a later rehash, change or deletion.
         state, password = self._state, entry.password if stored else ""
         is_unchanged = existing is not None and await self._was_imported(existing, password)
+        written = existing or await self._create_account(entry, account)
+        if existing is not None:
+            await self._update(entry, account)
         if not self._dry_run:
-            await self._write(entry, account, "" if is_unchanged else stored, exists=exists)
-            if state and (written := existing or await self._find_account(account)):
+            await self._write_login(entry, written, "" if is_unchanged else stored)
+            if state:
                 state.record(written, password)
         self._report.passwords += bool(stored) and not is_unchanged
         self._report.unchanged += bool(stored) and is_unchanged
-        if not exists:
-            self._report.created.append(account)
-            self._report.warnings += await self._new_names.check_account(account)
         if self._disables(entry):
             suffix = "" if stored else " without a password"
             self._add_notice(entry, f"imported as disabled{suffix}, because {entry.locked}")
@@ -174,29 +186,28 @@ class AccountImport:
         ):
             raise ValueError(f"the account already has {len(existing)} passwords")
 
-    async def _check_new(self, account: str) -> None:
+    async def _create_account(self, entry: PasswdEntry, account: str) -> Account:
         if not self._create:
             raise ValueError("the account does not exist: use --create")
-        try:
-            await self._client.get_alias(account)
-        except errors.AliasNotFoundError:
-            return
-        raise ValueError("an alias of that name exists")
+        wanted = AccountLimits(entry.max_bytes, entry.max_messages)
+        created = await accounts.create_account(
+            self._context, account, wanted, names=self._new_names, dry_run=self._dry_run
+        )
+        self._report.created.append(account)
+        self._report.warnings += created.warnings
+        return created.account
 
-    async def _write(self, entry: PasswdEntry, account: str, stored: str, *, exists: bool) -> None:
-        if not exists:
-            await self._client.create_account(
-                account, max_bytes=entry.max_bytes, max_messages=entry.max_messages
-            )
-        elif (entry.max_bytes, entry.max_messages) != (None, None):
-            await self._client.update_account(
-                account, max_bytes=entry.max_bytes, max_messages=entry.max_messages
-            )
+    async def _update(self, entry: PasswdEntry, account: str) -> None:
+        wanted = AccountLimits(entry.max_bytes, entry.max_messages)
+        if wanted != AccountLimits():
+            await accounts.update_account(self._context, account, wanted, dry_run=self._dry_run)
+
+    async def _write_login(self, entry: PasswdEntry, account: Account, stored: str) -> None:
         # This comes first, so that the password of a locked user never works.
         if self._disables(entry):
-            await self._client.disable_account(account)
+            await accounts.update_account(self._context, account.account_id, disabled=True)
         if stored:
-            await self._client.set_password(account, stored)
+            await store_hash(self._context, account, stored)
 
     async def _find_account(self, account: str) -> Account | None:
         try:

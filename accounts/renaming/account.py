@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
 from mailraft.accounts.aliases.warnings import describe_ambiguous, load_references
 from mailraft.accounts.logins.web_documents import is_admin
-from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.renaming.intents import read_targets, wait_for_name_indexes
 from mailraft.accounts.renaming.protocol import AccountRename
 from mailraft.accounts.renaming.settings import export_passwords

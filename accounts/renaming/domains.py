@@ -23,8 +23,8 @@ from mailraft.accounts.addresses.rename_intents import (
     get_domain_intent_name,
     parse_domain_intent,
 )
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
-from mailraft.accounts.new_names import NewNameCheck
 from mailraft.accounts.renaming.domain_plan import DomainPlan
 from mailraft.accounts.renaming.intents import (
     BusyAccountError,

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from mailraft.accounts.management import list_accounts
+from mailraft.accounts.listing import list_accounts
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.errors import UnknownGranteeError
 from mailraft.accounts.shares.grantees import filter_current, find_named_account

@@ -3,10 +3,11 @@
 import base64
 from dataclasses import replace
 
+from mailraft.accounts.administration.accounts import create_team
+from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.queue.entries import EntryRef, QueueEntry, now_ms
 from mailraft.accounts.shares.grants import AccessList
 from mailraft.accounts.shares.policy import SharingPolicy
-from mailraft.accounts.shares.teams import create_team
 from mailraft.accounts.special_use import DEFAULT_MAILBOXES
 from mailraft.client import PutDocument
 from mailraft.web import status
@@ -110,7 +111,7 @@ async def add_company(store):
     await add_deleted_mail(store, anna, ["Your tickets to Lisbon", "Re: Draft of the contract"])
     await add_queued_mail(store, ben)
     await store.set_alias("sales@example.com", [anna, ben])
-    await create_team(store, "info@example.com", [anna, ben], SharingPolicy())
+    await create_team(AdminContext.for_operator(store), "info@example.com", [anna, ben])
     incarnation = (await store.get_account(anna)).incarnation
     await AccessList(store, anna, incarnation, SharingPolicy()).change(projects.id, ben, "lr")
 

@@ -10,7 +10,7 @@ from mailraft.accounts.administration import (
     forwarding,
 )
 from mailraft.accounts.administration.errors import InvalidValueError
-from mailraft.accounts.management import AccountLimits
+from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.v1.account_pb2 import Account
 from mailraft.web.api import requests, resources

@@ -7,8 +7,9 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
 from mailraft.accounts.administration import forwarding
-from mailraft.accounts.administration.accounts import NEW_MEMBERS_MAX, QUOTA_MAX
+from mailraft.accounts.administration.accounts import NEW_MEMBERS_MAX
 from mailraft.accounts.administration.passwords import PASSWORD_MIN_LENGTH
+from mailraft.accounts.administration.quotas import QUOTA_MAX
 from mailraft.wire import limits
 
 PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX = 50, 200

@@ -14,7 +14,7 @@ from aiohttp import web
 from mailraft.accounts.administration import accounts, passwords, shares
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import AdministrationError
-from mailraft.accounts.management import AccountLimits
+from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.v1.account_pb2 import Account
 from mailraft.web.core.context import WebContext

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from mailraft.accounts import search
 from mailraft.accounts.administration import accounts, passwords
-from mailraft.accounts.management import AccountLimits
+from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebRoutes
 from mailraft.web.pages.formats import (

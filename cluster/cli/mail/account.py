@@ -10,6 +10,7 @@ import typer
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.describe import format_size
 from mailraft.cluster.cli.mail import bulk, login, lookup, references, renaming, sessions, tables
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -19,13 +20,13 @@ from mailraft.cluster.cli.output import (
     print_warnings,
     report_errors,
 )
-from mailraft.cluster.cli.password_input import PasswordStdinOption
+from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.quantities import parse_duration_argument, parse_size_bytes, parse_time_ms
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import SettingsError
 
 if TYPE_CHECKING:
-    from mailraft.accounts.management import AccountLimits, UpdatedAccount
+    from mailraft.accounts.administration.quotas import AccountLimits
     from mailraft.v1 import account_pb2
 
 app = typer.Typer(
@@ -43,10 +44,24 @@ MaxBytesOption = Annotated[
         help="Storage quota, for example 5G; 0 means unlimited.",
     ),
 ]
+ExpungeAfterOption = Annotated[
+    str,
+    typer.Option(
+        metavar="AGE",
+        help="How long this mailbox keeps messages: a time such as 30d, or never. The default "
+        "mailboxes are then created.",
+    ),
+]
 HEADERS = (
     *("ACCOUNT", "MESSAGES", "MAX-MESSAGES", "SIZE", "MAX-SIZE", "USED"),
     *("MAILBOXES", "LOGIN", "LAST-LOGIN"),
 )
+
+
+def parse_age(age: str) -> int | None:
+    """Return the age of a mailbox in milliseconds: 0 for never, and None for the default."""
+    words = {"never": 0, "default": None}
+    return words[age] if age in words else parse_duration_argument(age)
 
 
 @app.command()
@@ -59,23 +74,37 @@ async def create(
         int | None, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
     ] = None,
     password_stdin: PasswordStdinOption = False,
+    default_mailboxes: Annotated[
+        bool,
+        typer.Option(
+            "--default-mailboxes",
+            help="Create Sent, Drafts, Trash, Junk and Archive now, and not at the first login.",
+        ),
+    ] = False,
+    trash_expunge_after: ExpungeAfterOption = "default",
+    junk_expunge_after: ExpungeAfterOption = "default",
     dry_run: DryRunOption = False,
 ) -> None:
     """Create an account with its INBOX.
 
     Without --max-bytes and --max-messages, the account gets the quota of the cluster settings
     default_max_bytes and default_max_messages. A warning names each account or alias that loses an
-    address to the new account, or keeps one from it.
+    address to the new account, or keeps one from it. The account replaces an alias that a rename
+    has left under this name.
 
     Example: mailraft account create alice --max-bytes 5G
     """
-    from mailraft.accounts.management import AccountLimits, create_account
+    from mailraft.accounts.administration.accounts import create_account
+    from mailraft.accounts.administration.mailbox_setup import MailboxSetup
+    from mailraft.accounts.administration.quotas import AccountLimits
 
-    hashed = login.read_hash(account, stdin=True) if password_stdin else ""
+    password = read_password_line() if password_stdin else None
     wanted = AccountLimits(max_bytes, max_messages)
-    created = await create_account(
-        session.client, account, wanted, password_hash=hashed, dry_run=dry_run
+    setup = MailboxSetup(
+        default_mailboxes, parse_age(trash_expunge_after), parse_age(junk_expunge_after)
     )
+    context = await load_admin_context(session)
+    created = await create_account(context, account, wanted, password, setup=setup, dry_run=dry_run)
     if dry_run:
         quota = {"max_bytes": max_bytes, "max_messages": max_messages}
         values = "".join(f" {name}={value}" for name, value in quota.items() if value is not None)
@@ -125,7 +154,7 @@ async def list_(
 
     Example: mailraft account list 'team-*'
     """
-    from mailraft.accounts.management import list_accounts
+    from mailraft.accounts.listing import list_accounts
 
     accounts = await list_accounts(
         session.client,
@@ -180,7 +209,8 @@ async def update(
 
     Example: mailraft account update --match '*@example.org' --max-bytes 10G
     """
-    from mailraft.accounts.management import AccountLimits, update_limits
+    from mailraft.accounts.administration.accounts import update_account
+    from mailraft.accounts.administration.quotas import AccountLimits
 
     wanted = AccountLimits(max_bytes, max_messages, undelete_window)
     if wanted == AccountLimits():
@@ -193,7 +223,8 @@ async def update(
         await _update_accounts(session, pattern, wanted, yes=yes, dry_run=dry_run)
         return
     account = bulk.require_account(account)
-    after = (await update_limits(session.client, account, wanted, dry_run=dry_run)).after
+    context = await load_admin_context(session)
+    after = await update_account(context, account, wanted, dry_run=dry_run)
     if dry_run:
         quota = f"max_bytes={after.quota.max_bytes} max_messages={after.quota.max_messages}"
         session.print_result(f"{account} {quota}", _to_json(after), dry=True)
@@ -204,10 +235,13 @@ async def update(
 async def _update_accounts(
     session: CommandSession, pattern: str, wanted: AccountLimits, *, yes: bool, dry_run: bool
 ) -> None:
-    from mailraft.accounts.management import update_limits
+    from mailraft.accounts.administration.accounts import update_account
 
-    async def update_one(account: str) -> UpdatedAccount:
-        return await update_limits(session.client, account, wanted, dry_run=dry_run)
+    context = await load_admin_context(session)
+
+    async def update_one(account: str) -> tuple[account_pb2.Account, account_pb2.Account]:
+        before = await context.find_account(account)
+        return before, await update_account(context, account, wanted, dry_run=dry_run)
 
     accounts = await bulk.require_accounts(session, pattern)
     session.confirm(f"Change the limits of {len(accounts)} accounts?", yes=yes or dry_run)
@@ -219,7 +253,7 @@ async def _update_accounts(
         "dry_run": dry_run,
     }
     session.print_result(f"updated accounts={len(updates)}", document, dry=dry_run)
-    session.print_table(HEADERS, [_format_row(each.after) for each in updates])
+    session.print_table(HEADERS, [_format_row(after) for _, after in updates])
     run.exit_if_failed()
 
 
@@ -358,7 +392,7 @@ def _to_json(account: account_pb2.Account) -> dict[str, object]:
 
 
 def _format_row(account: account_pb2.Account) -> tuple[object, ...]:
-    from mailraft.accounts.management import compute_used_percent
+    from mailraft.accounts.listing import compute_used_percent
 
     quota, usage, login_ms = account.quota, account.usage, account.last_login_time_ms
     percent = compute_used_percent(account)

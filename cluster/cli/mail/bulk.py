@@ -77,7 +77,7 @@ def parse_query(account: str | None, words: Sequence[str]) -> MessageQuery:
 
 async def list_matching_accounts(session: CommandSession, pattern: str) -> list[str]:
     """Return the sorted IDs of the accounts that match a pattern."""
-    from mailraft.accounts.management import list_accounts
+    from mailraft.accounts.listing import list_accounts
 
     return [each.account_id for each in await list_accounts(session.client, pattern)]
 

@@ -127,7 +127,7 @@ async def _list_available_accounts(
     session: CommandSession, pattern: str
 ) -> tuple[list[str], list[str]]:
     """Return the accounts that match a pattern, and the shards that could not be listed."""
-    from mailraft.accounts.management import list_accounts
+    from mailraft.accounts.listing import list_accounts
 
     try:
         return await bulk.list_matching_accounts(session, pattern), []

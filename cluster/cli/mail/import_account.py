@@ -10,8 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from mailraft.accounts.management import ensure_account
-from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.administration.accounts import ensure_account
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.shares.private_mailboxes import describe_exposure
 from mailraft.client import AsyncClient
@@ -53,7 +54,7 @@ class ImportOptions:
 
 
 async def import_account(
-    client: AsyncClient,
+    context: AdminContext,
     account: str,
     source: str,
     options: ImportOptions,
@@ -65,6 +66,7 @@ async def import_account(
     new_names: NewNameCheck | None = None,
 ) -> ImportReport:
     """Import a source. If the import fails midway, `on_interruption` gets the partial report."""
+    client = context.client
     scripts = read_scripts(sieve) if sieve else None
     is_url = "://" in source
     server = (
@@ -92,7 +94,7 @@ async def import_account(
         )
         if options.create:
             names = new_names or NewNameCheck(client)
-            print_warnings(await ensure_account(client, account, names, dry_run=options.dry_run))
+            print_warnings(await ensure_account(context, account, names, dry_run=options.dry_run))
         writer = client
         if options.dry_run:
             simulated = await DryRunClient.open(client, account, create=options.create)

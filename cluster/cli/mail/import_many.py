@@ -9,9 +9,10 @@ from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 
-from mailraft.accounts.management import ensure_account
-from mailraft.accounts.new_names import NewNameCheck
+from mailraft.accounts.administration.accounts import ensure_account
+from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.cluster.cli.mail import bulk, import_report
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
 from mailraft.cluster.cli.output import (
     Output,
@@ -58,17 +59,18 @@ async def import_accounts(
             raise FileError(f"none of the accounts has a source, such as {example}")
         raise bulk.NoMatchingAccountError(pattern)
     reports: dict[str, ImportReport] = {}
+    context = await load_admin_context(session)
     new_names = NewNameCheck(session.client)
     if options.sharing is not None and not options.dry_run:
         # An owner may be imported before the users with whom it shares.
         for account in sorted(sources.keys() - set(accounts)):
-            print_warnings(await ensure_account(session.client, account, new_names))
+            print_warnings(await ensure_account(context, account, new_names))
 
     async def import_one(account: str) -> None:
         # Most users have no scripts, so a missing path is an error only for a single account.
         scripts = Path(sieve_template.expand(account)) if sieve_template else None
         reports[account] = report = await import_account(
-            session.client,
+            context,
             account,
             sources[account],
             options,

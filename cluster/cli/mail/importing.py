@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.mail import bulk
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.import_report import print_report
 from mailraft.cluster.cli.mail.lookup import LocalDomainsOption
 from mailraft.cluster.cli.mail.sharing_options import AcrossDomainsOption, load_policy
@@ -173,7 +174,13 @@ async def import_(
         )
     show = partial(print_report, session, dry_run=dry_run)
     report = await import_account(
-        session.client, account, source, options, state=state, sieve=sieve, on_interruption=show
+        await load_admin_context(session),
+        account,
+        source,
+        options,
+        state=state,
+        sieve=sieve,
+        on_interruption=show,
     )
     show(report)
     if skipped := len(report.skipped):

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.mail import sessions
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.output import Output, emit, print_text, print_warnings
 from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
@@ -38,10 +39,11 @@ async def password(
 
     Example: mailraft account password alice --name phone
     """
-    from mailraft.accounts.logins import passwords
+    from mailraft.accounts.administration import passwords
 
-    client = session.client
-    existing = await client.list_passwords(account)  # An unknown account fails before the prompt.
+    context = await load_admin_context(session)
+    # An unknown account fails before the prompt.
+    existing = await passwords.list_passwords(context, account)
     if list_:
         rows = [(each.name or "-", _format_date(each.created_time_ms)) for each in existing]
         document = [
@@ -51,11 +53,13 @@ async def password(
         return
     label = f"password {name!r} of {account}" if name else f"password of {account}"
     if delete:
-        await passwords.delete_password(client, account, name=name, dry_run=dry_run)
+        await passwords.delete_password(context, account, name, dry_run=dry_run)
         revokes = True
     else:
-        stored = read_hash(label, stdin=stdin, hash_of_user=account if hashed else "")
-        revokes = await passwords.set_password(client, account, stored, name=name, dry_run=dry_run)
+        text = _read_password(label, stdin=stdin)
+        revokes = await passwords.set_password(
+            context, account, text, name=name, is_hashed=hashed, dry_run=dry_run
+        )
     line = f"{'deleted' if delete else 'set'} the {label}"
     result: dict[str, object] = {"account": account, "name": name}
     if dry_run:
@@ -66,17 +70,10 @@ async def password(
     session.print_result(line, result, dry=dry_run)
 
 
-def read_hash(label: str, *, stdin: bool, hash_of_user: str = "") -> str:
-    """Read a password and hash it. If hash_of_user names a user, the input is that user's hash."""
-    from mailraft.accounts.logins import passwords
-
+def _read_password(label: str, *, stdin: bool) -> str:
     if stdin:
-        text = read_password_line()
-    else:
-        text = typer.prompt(f"New {label}", hide_input=True, confirmation_prompt=True, err=True)
-    if hash_of_user:
-        return passwords.convert_hash(text, hash_of_user)
-    return passwords.hash_password(text)
+        return read_password_line()
+    return str(typer.prompt(f"New {label}", hide_input=True, confirmation_prompt=True, err=True))
 
 
 @client_command
@@ -107,7 +104,8 @@ async def import_(
 
     entries = list(passwd_file.parse(file.read_bytes()))
     state = PasswordImportState(file, (each.user for each in entries))
-    importer = AccountImport(session.client, create=create, dry_run=dry_run, state=state)
+    context = await load_admin_context(session)
+    importer = AccountImport(context, create=create, dry_run=dry_run, state=state)
     try:
         report = await importer.run(entries)
     finally:

@@ -21,6 +21,7 @@ from mailraft.cluster.cli.mail import (
     watch,
 )
 from mailraft.cluster.cli.mail.account import AccountArgument
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.mailbox import MailboxArgument
 from mailraft.cluster.cli.mail.query import MessageQuery
 from mailraft.cluster.cli.mail.selection import select_messages
@@ -82,12 +83,13 @@ async def deliver(
 
 
 async def _create_accounts(session: CommandSession, accounts: list[str], *, dry_run: bool) -> None:
-    from mailraft.accounts.management import ensure_account
-    from mailraft.accounts.new_names import NewNameCheck
+    from mailraft.accounts.administration.accounts import ensure_account
+    from mailraft.accounts.administration.name_warnings import NewNameCheck
 
+    context = await load_admin_context(session)
     names = NewNameCheck(session.client)
     for account in accounts:
-        print_warnings(await ensure_account(session.client, account, names, dry_run=dry_run))
+        print_warnings(await ensure_account(context, account, names, dry_run=dry_run))
 
 
 async def _deliver(

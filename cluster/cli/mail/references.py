@@ -26,7 +26,7 @@ DomainsOption = Annotated[
 
 async def warn_if_new(session: CommandSession, account: str) -> None:
     """Warn of the effects that an account has on other names, unless it exists already."""
-    from mailraft.accounts.new_names import check_if_new
+    from mailraft.accounts.administration.name_warnings import check_if_new
 
     print_warnings(await check_if_new(session.client, account))
 

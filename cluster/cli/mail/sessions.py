@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from mailraft.cluster.backup.time_format import format_time
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.output import Output, emit, emit_table, fail, print_text, print_warnings
 from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command, client_command
@@ -120,9 +121,11 @@ async def enable(
 async def _set_disabled(
     session: CommandSession, account: str, *, disabled: bool, dry_run: bool
 ) -> dict[str, object]:
-    from mailraft.accounts.management import set_disabled
+    from mailraft.accounts.administration.accounts import update_account
 
-    changed = await set_disabled(session.client, account, disabled=disabled, dry_run=dry_run)
+    context = await load_admin_context(session)
+    changed = (await context.find_account(account)).disabled != disabled
+    await update_account(context, account, disabled=disabled, dry_run=dry_run)
     return {"account": account, "disabled": disabled, "changed": changed}
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from mailraft.cluster.cli.mail.account import MaxBytesOption
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.lookup import LocalDomainsOption
 from mailraft.cluster.cli.mail.sharing_options import (
     AcrossDomainsOption,
@@ -65,16 +66,19 @@ async def create(
 
     Example: mailraft share create info@example.org --member alice --member bob
     """
-    from mailraft.accounts.shares.teams import create_team
+    from mailraft.accounts.administration.accounts import create_team
+    from mailraft.accounts.administration.quotas import AccountLimits
+    from mailraft.accounts.shares import names, teams
 
     policy = await load_policy(session, domains, across_domains=across_domains)
+    context = await load_admin_context(session, policy)
     team = await create_team(
-        session.client, address, members or (), policy, max_bytes=max_bytes, dry_run=dry_run
+        context, address, members or (), AccountLimits(max_bytes), may_exist=True, dry_run=dry_run
     )
-    document = {"account": address, "members": team.members}
-    session.print_result(
-        f"shared {address} members={','.join(team.members)}", document, dry=dry_run
-    )
+    grantees = await teams.resolve_members(session.client, address, members or (), policy)
+    admitted = [names.format_identifier(each) for each in grantees]
+    document = {"account": address, "members": admitted}
+    session.print_result(f"shared {address} members={','.join(admitted)}", document, dry=dry_run)
     print_warnings(team.warnings)
 
 

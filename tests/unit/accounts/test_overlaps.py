@@ -9,7 +9,7 @@ import pytest
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter, use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.overlaps import OverlapDirectory
-from mailraft.accounts.new_names import OVERLAPS_DESCRIBED_MAX, NewNameCheck
+from mailraft.accounts.administration.name_warnings import OVERLAPS_DESCRIBED_MAX, NewNameCheck
 from mailraft.wire import errors
 
 
@@ -83,7 +83,7 @@ async def test_many_names_are_checked_against_each_other():
 
 async def test_a_failed_listing_is_reported_once():
     """If the names cannot be listed, the check warns once and does not fail."""
-    check = NewNameCheck(Mock(list_aliases=Mock(side_effect=errors.UnavailableError("no leader"))))
+    check = NewNameCheck(Mock(cluster_map=Mock(side_effect=errors.UnavailableError("no leader"))))
     [warning] = await check.check_account("anna")
     assert "were not checked" in warning
     assert await check.check_account("ben") == []

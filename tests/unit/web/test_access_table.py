@@ -11,10 +11,9 @@ import pytest
 import pytest_asyncio
 
 from mailraft.accounts.administration import groups, locks, shares
+from mailraft.accounts.administration.accounts import create_team
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
 from mailraft.accounts.administration.context import AdminContext
-from mailraft.accounts.shares.policy import SharingPolicy
-from mailraft.accounts.shares.teams import create_team
 from mailraft.client import AsyncClient
 from mailraft.passwords import hashes
 from mailraft.v1 import common_pb2, document_pb2
@@ -109,7 +108,7 @@ class AccessTable:
             case "alias":
                 await store.set_alias(name, [account])
             case "team":
-                await create_team(store, name, [account], SharingPolicy())
+                await create_team(AdminContext.for_operator(store), name, [account], may_exist=True)
             case "group":
                 await groups.create_group(AdminContext(store, GLOBAL_AUTHORITY), name, [account])
             case "device":

@@ -9,9 +9,10 @@ from dataclasses import replace
 import pytest
 
 from mailraft.accounts.administration import accounts, aliases, locks
+from mailraft.accounts.administration.accounts import CreatedAccount
 from mailraft.accounts.administration.authority import AdminAuthority
 from mailraft.accounts.administration.errors import AuthorityLimitError
-from mailraft.accounts.management import AccountLimits, CreatedAccount
+from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.client import errors
 
 

@@ -28,8 +28,8 @@ from mailraft.accounts.administration.errors import (
     NotPermittedError,
     StateConflictError,
 )
+from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.logins.web_documents import ADMIN_DOCUMENT
-from mailraft.accounts.management import AccountLimits
 from mailraft.accounts.queue.entries import SMTP_KIND, EntryRef, build_entry
 from mailraft.client import PutDocument, errors
 

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from backed_up_shard import CLUSTER, START_MS, BackedUpShard
+from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.logins import passwd_file
 from mailraft.accounts.logins.import_state import PasswordImportState
 from mailraft.accounts.logins.importing import AccountImport
@@ -168,7 +169,9 @@ async def test_a_repeated_import_follows_a_cluster_restore(tmp_path: Path) -> No
 
     async def import_file(client) -> int:
         state = PasswordImportState(file, ["alice"])
-        importer = AccountImport(client, create=True, dry_run=False, state=state)
+        importer = AccountImport(
+            AdminContext.for_operator(client), create=True, dry_run=False, state=state
+        )
         report = await importer.run(passwd_file.parse(file.read_bytes()))
         assert not report.refused + state.save(dry_run=False)
         return report.passwords

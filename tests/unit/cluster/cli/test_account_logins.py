@@ -265,7 +265,7 @@ def test_create_does_not_need_every_shard(admin: Admin, monkeypatch: pytest.Monk
     def fail(*_: object, **__: object) -> None:
         raise errors.UnavailableError("a shard has no leader")
 
-    monkeypatch.setattr("mailraft.client.AsyncClient.list_aliases", fail)
+    monkeypatch.setattr("mailraft.client.AsyncClient.search_names", fail)
     assert "aliases were not checked" in admin.run("create", "alice").stderr
     assert admin.accounts() == {"alice"}
 

@@ -10,9 +10,10 @@ import managesieve_client
 from imap_gateway import PASSWORD
 from login_gateway import PROTOCOLS, TIMEOUT_S, run_login_gateway
 from login_hook import HOOK_PASSWORD
+from mailraft.accounts.administration.accounts import create_team
+from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.accounts.shares import groups
-from mailraft.accounts.shares.teams import create_team
 from mailraft.gateway.auth import groups as group_synchronizer
 from mailraft.gateway.auth.logins import LoginOptions
 from sharing_steps import POLICY, create_accounts, create_group, share
@@ -29,7 +30,9 @@ async def test_members_may_send_from_the_addresses_of_the_team(store):
     """A reader may not, nor a member's successor, and a list that has the team gives nothing."""
     await create_accounts(store, "bob", "cat", "dan")
     await create_group(store, "sales", "bob")
-    await create_team(store, TEAM, ["alice", "group:sales", "dan"], POLICY)
+    await create_team(
+        AdminContext.for_operator(store, policy=POLICY), TEAM, ["alice", "group:sales", "dan"]
+    )
     await share(store, TEAM, "cat", path="")
     await store.delete_account("dan")
     await store.create_account("dan")
@@ -45,7 +48,7 @@ async def test_members_may_send_from_the_addresses_of_the_team(store):
 async def test_a_member_edits_the_script_until_the_revocation(store, domains):
     """No other protocol lets a member log in as the team, and the right `a` is needed."""
     group = await create_group(store, "sales", "alice")
-    await create_team(store, TEAM, ["group:sales"], POLICY)
+    await create_team(AdminContext.for_operator(store, policy=POLICY), TEAM, ["group:sales"])
     await share(store, TEAM, "alice", "lrswipkxte", "")
     async with (
         run_login_gateway(store, LoginOptions(), domains) as gateway,
@@ -69,7 +72,7 @@ async def test_a_back_end_decides_on_external_groups_only(store, hook, monkeypat
     monkeypatch.setattr(group_synchronizer, "SWEEP_INTERVAL_S", 0.05)
     await create_group(store, "sales@example.org", external=True)
     local = await create_group(store, "board@example.org")
-    await create_team(store, TEAM, ["group:sales"], POLICY)
+    await create_team(AdminContext.for_operator(store, policy=POLICY), TEAM, ["group:sales"])
     hook.groups = ["Sales", "board", "unknown", "anyone", "\0"]
     hook.users["alice"] = "Carol"  # The hook takes this name for that of another person.
     options = LoginOptions(["store", hook.create_backend(knows_groups=True)])

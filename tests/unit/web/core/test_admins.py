@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from mailraft.accounts import management
+from mailraft.accounts import listing
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
 from mailraft.accounts.logins.web_documents import ADMIN_DOCUMENT
 from mailraft.client import PutDocument, errors
@@ -195,7 +195,7 @@ async def test_links_expire_and_can_be_revoked(site):
 async def test_the_web_account_is_hidden(site):
     """It is not listed and has no login, even with a password."""
     await site.open_link()
-    assert WEB_ACCOUNT not in [e.account_id for e in await management.list_accounts(site.store)]
+    assert WEB_ACCOUNT not in [e.account_id for e in await listing.list_accounts(site.store)]
     await site.store.set_password(WEB_ACCOUNT, hash_password(PASSWORD))
     for each in (WEB_ACCOUNT, "$WEB@example.org"):
         assert (await site.visit().post("/login", name=each, password=PASSWORD)).status == 403

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from mailraft.accounts import documents, management
+from mailraft.accounts import documents
 from mailraft.accounts.logins.web_documents import ADMIN_DOCUMENT, SESSIONS_PREFIX
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.client import PutDocument, errors
@@ -92,7 +92,7 @@ async def test_account_events_end_sessions(site, name, event):
         await store.delete_password(name)
     elif event in ("disable", "re-enable"):
         await store.disable_account(name)
-        await management.set_disabled(store, name, disabled=event == "disable")
+        await (store.disable_account if event == "disable" else store.enable_account)(name)
     elif event == "enable-rpc":
         await store.disable_account(name)
         await store.enable_account(name)
