@@ -14,7 +14,7 @@ from mailraft.accounts import lessons
 from mailraft.accounts.addresses import former_names
 from mailraft.accounts.logins import web_documents
 from mailraft.accounts.queue import entries
-from mailraft.accounts.scripts import memory
+from mailraft.accounts.scripts import memory, out_of_office
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.accounts.shares import records as share_records
@@ -76,6 +76,8 @@ KINDS: Final = (
     SCRIPTS := DataKind((SCRIPTS_PREFIX,), _COPY, _COPY, _COPY, _COPY),
     # Another account must not start to forward mail because of a restore.
     ACTIVE_SCRIPT := DataKind((ACTIVE_DOCUMENT,), _COPY, _COPY, _SKIP, _COPY),
+    # A restore must not turn a reply on again that the user has turned off.
+    OUT_OF_OFFICE := DataKind((f"{out_of_office.COLLECTION}/",), _COPY, _ADD, _SKIP, _COPY),
     SIEVE_ERROR_LOG := DataKind((ERRORS_DOCUMENT,), _COPY, _COPY, _SKIP, _COPY),
     # Without its record, a vacation reply or a quota warning would be sent again.
     SENT_MAIL_RECORDS := DataKind((f"{memory.VACATION}/", "quota/"), _COPY, _ADD, _SKIP, _COPY),

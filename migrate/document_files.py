@@ -13,17 +13,23 @@ SCRIPT_SUFFIX: Final = ".sieve"
 
 
 class DocumentLayout(NamedTuple):
-    """The names of the script directory, the link to the active script, and the document file."""
+    """The names of the script directory, the link to the active script, and the document file.
+
+    `out_of_office` is a script for other servers. An import reads the reply from the document file.
+    """
 
     scripts: str
     active: str
     documents: str
+    out_of_office: str = "out-of-office.sieve"
 
 
 # In a Maildir++, every name that starts with a dot is a mailbox. In the other formats, every name
 # that does not may be one.
 MAILDIR_LAYOUT: Final = DocumentLayout("sieve", "dovecot.sieve", "documents.jsonl")
-HIDDEN_LAYOUT: Final = DocumentLayout(".sieve", ".dovecot.sieve", ".documents.jsonl")
+HIDDEN_LAYOUT: Final = DocumentLayout(
+    ".sieve", ".dovecot.sieve", ".documents.jsonl", ".out-of-office.sieve"
+)
 LAYOUTS: Final = (HIDDEN_LAYOUT, MAILDIR_LAYOUT)
 
 

@@ -145,6 +145,8 @@ class DocumentWriter:
                 self._add_script_note(name, "differs from the backup, and was kept")
                 return
             self._add_script_note(name, "was replaced with the version in the backup")
+        elif get_kind(name) is documents.OUT_OF_OFFICE:
+            self._result.add_note("the out-of-office reply is restored as it was in the backup")
         yield PutDocument(
             name,
             original.content,
@@ -157,6 +159,8 @@ class DocumentWriter:
     def _add_script_note(self, name: str, text: str) -> None:
         if get_kind(name) is documents.SCRIPTS:
             self._result.add_note(f'the Sieve script "{name.removeprefix(SCRIPTS_PREFIX)}" {text}')
+        elif get_kind(name) is documents.OUT_OF_OFFICE:
+            self._result.add_note(f"the out-of-office reply {text}")
 
     async def _report_skipped(self, names: Collection[str]) -> None:
         if ACTIVE_DOCUMENT in names and self._get_treatment(ACTIVE_DOCUMENT) is Treatment.SKIP:

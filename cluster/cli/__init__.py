@@ -38,6 +38,7 @@ COMMANDS = {
     "mail": ("mailraft.cluster.cli.mail.mail", "app", MAIL),
     "queue": ("mailraft.cluster.cli.mail.queue", "app", MAIL),
     "sieve": ("mailraft.cluster.cli.mail.sieve", "app", MAIL),
+    "out-of-office": ("mailraft.cluster.cli.mail.out_of_office", "app", MAIL),
     "who": ("mailraft.cluster.cli.mail.sessions", "who", MAIL),
     "kick": ("mailraft.cluster.cli.mail.sessions", "kick", MAIL),
     "locate": ("mailraft.cluster.cli.mail.account", "locate", MAIL),

@@ -12,6 +12,7 @@ from mailraft.accounts.scripts.memory import DUPLICATE, DeliveryMemory
 from mailraft.client import AsyncClient
 from mailraft.gateway.filtering.mailboxes import INBOX, AccountMailboxes, MailboxCache, MailboxRef
 from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.filtering.out_of_office import OutOfOfficeCache, add_reply
 from mailraft.gateway.filtering.scheduler import Clock, MessageViews, ScriptScheduler
 from mailraft.gateway.filtering.script_cache import CompileBudget, ScriptCache
 from mailraft.sieve import (
@@ -43,6 +44,7 @@ class FilterResources:
         self.scheduler = ScriptScheduler()
         self.scripts = ScriptCache(self.scheduler, options.cache_bytes)
         self.mailboxes = MailboxCache()
+        self.replies = OutOfOfficeCache()
 
 
 class FilterRecipient(NamedTuple):
@@ -102,7 +104,19 @@ class Evaluation:
         self._abandoned_cpu_time_s = 0.0
 
     async def run(self, user_script: Script | None = None) -> Result:
-        """Return the actions of all scripts. `user_script` takes the place of the active script."""
+        """Return the actions of all scripts, and the out-of-office reply for a new message.
+
+        `user_script` takes the place of the active script.
+        """
+        result = await self._run_scripts(user_script)
+        if self._stored_flags is not None:
+            return result
+        reply = await self._resources.replies.load_active(self.client, self._account, self.time_s)
+        if reply is None:
+            return result
+        return await add_reply(result, reply, self.mailboxes, self.options.settings)
+
+    async def _run_scripts(self, user_script: Script | None) -> Result:
         resources, account = self._resources, self._account
         if user_script is not None:
             self.user_script = user_script

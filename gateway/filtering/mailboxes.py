@@ -164,6 +164,18 @@ class AccountMailboxes:
         decoded = utf7.decode_leniently(path)
         return None if decoded == path else await self._find_by_path(action, decoded)
 
+    async def is_junk_or_trash(self, action: Store) -> bool:
+        """Return whether the mailbox of an action has one of these special uses, or such a name."""
+        uses = ("\\junk", "\\trash")
+        role = names.infer_role(action.mailbox[:PATH_MAX_CHARS])
+        if action.special_use.lower() in uses or role in (MailboxRole.JUNK, MailboxRole.TRASH):
+            return True
+        if (ref := await self.find(action)) in (None, INBOX):
+            return False
+        if self.listing is None:
+            await self.reload()
+        return any(self._known.by_special_use.get(each) == ref for each in uses)
+
     async def _find_by_path(self, action: Store, path: str) -> MailboxRef | None:
         if self.listing is None and (action.mailbox_id or action.special_use):
             await self.reload()

@@ -24,6 +24,7 @@ from mailraft.gateway.common.spool import SpooledMessage
 from mailraft.gateway.filtering.addresses import UserAddresses
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
 from mailraft.gateway.filtering.mailboxes import MailboxRef, MailboxUnavailableError
+from mailraft.gateway.filtering.out_of_office import REPLY_NAME
 from mailraft.gateway.filtering.plan import (
     ActionRecord,
     Copy,
@@ -315,7 +316,8 @@ class Planner:
             cause = "the sender has already received this reply"
             self.plan.actions.append(ActionRecord("vacation_suppressed", cause))
         elif obstacle := self._find_sending_obstacle(memory.VACATION):
-            self._fail(f"the vacation reply was not sent: {obstacle}")
+            script = REPLY_NAME if action.handle.startswith(REPLY_NAME) else ""
+            self._fail(f"the vacation reply was not sent: {obstacle}", script)
         else:
             self._outgoing.append(reply)
             if action.interval_s:

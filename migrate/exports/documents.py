@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mailraft.accounts.documents import is_portable, is_queued_mail
+from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.scripts import out_of_office
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.migrate.document_files import (
     SCRIPT_SUFFIX,
@@ -38,6 +40,7 @@ class DocumentExporter:
         self._layout, self._report, self._dry_run = layout, report, dry_run
         self._scripts = directory / layout.scripts
         self._link, self._listing = directory / layout.active, directory / layout.documents
+        self._reply_script = directory / layout.out_of_office
         self._temporary = directory / ".documents.tmp"
 
     async def run(self, client: AsyncClient, account: account_pb2.Account) -> None:
@@ -67,6 +70,7 @@ class DocumentExporter:
                 queued_mails += is_queued_mail(each.name)
         if not self._dry_run:
             self._finish(entries, scripts, previous, active)
+        self._write_reply_script(entries)
         self._report.scripts = len(scripts)
         self._report.documents = len(entries) - len(scripts)
         if queued_mails:
@@ -90,6 +94,26 @@ class DocumentExporter:
             write_file(self._listing, lines.encode(), self._temporary)
         else:
             self._listing.unlink(missing_ok=True)
+
+    def _write_reply_script(self, entries: list[DocumentEntry]) -> None:
+        """Write the out-of-office reply as a script, unless it will never be sent again."""
+        reply = out_of_office.OutOfOfficeReply()
+        for each in entries:
+            if each.name == out_of_office.DOCUMENT:
+                with suppress(ValueError):  # Gateways do not send a damaged reply either.
+                    reply = out_of_office.OutOfOfficeReply.decode(each.content)
+        is_pending = reply.is_pending(now_ms())
+        if is_pending:
+            self._report.notes.append(
+                "the account has an out-of-office reply, which Dovecot sends only if it runs "
+                f"{self._reply_script.name} before the user's script"
+            )
+        if self._dry_run:
+            return
+        if is_pending:
+            write_file(self._reply_script, reply.format_script().encode(), self._temporary)
+        else:
+            self._reply_script.unlink(missing_ok=True)
 
     def _list_exported_scripts(self) -> set[str]:
         if not self._listing.is_file():

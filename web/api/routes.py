@@ -15,7 +15,16 @@ from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.administration.groups import build_account_id, get_group
 from mailraft.client import errors
 from mailraft.common.errors import ClusterError
-from mailraft.web.api import accounts, aliases, groups, mailboxes, parsing, passwords, shares
+from mailraft.web.api import (
+    accounts,
+    aliases,
+    groups,
+    mailboxes,
+    out_of_office,
+    parsing,
+    passwords,
+    shares,
+)
 from mailraft.web.api.idempotency import RequestAttempt, run_once
 from mailraft.web.api.openapi import build_document
 from mailraft.web.api.operations import BASE_PATH, ApiCall, ApiOperation, ApiResult, format_etag
@@ -27,7 +36,7 @@ from mailraft.wire.addresses import fold
 
 OPERATIONS: Final[list[ApiOperation]] = [
     each
-    for module in (accounts, passwords, aliases, groups, shares, mailboxes)
+    for module in (accounts, passwords, aliases, groups, shares, mailboxes, out_of_office)
     for each in module.OPERATIONS
 ]
 ROUTES: Final = WebRoutes()

@@ -61,6 +61,8 @@ ARGUMENTS = {
     "queue delete": "5f0c2a9e41d7b368",
     "sieve put": "alice new filters.sieve --activate",
     "sieve activate": "alice spare",
+    "out-of-office set": "alice --text Away",
+    "out-of-office disable": "alice",
     "sieve deactivate": "alice",
     "sieve delete": "alice spare",
     "sieve run": "alice INBOX --script move.sieve",

@@ -39,6 +39,7 @@ READ_ONLY = {
         "mail watch",
         "index status",
     ),
+    "out-of-office show",
     *("sieve list", "sieve get", "sieve errors", "sieve test", "queue list", "domain list"),
     "domain dns",
     *("who", "backup list-keys", "cold check", "cold status", "check packs"),
