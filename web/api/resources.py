@@ -73,7 +73,7 @@ class AccountPageResource(PageResource):
     """One page of accounts."""
 
     items: list[AccountResource]
-    """The accounts in alphabetical order."""
+    """The accounts in the requested order."""
 
 
 class DevicePasswordResource(ResourceModel):

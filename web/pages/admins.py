@@ -26,6 +26,7 @@ from mailraft.web.pages.forms import (
     render_form,
 )
 from mailraft.web.records.admins import AdminRecord
+from mailraft.wire.addresses import unicode_domain
 
 ROUTES: Final = WebRoutes()
 PATH: Final = "/admin/admins"
@@ -61,7 +62,7 @@ async def show_admin(context: WebContext, error: FormError | None = None) -> web
     admin = await _find_admin(context)
     authority = admin.authority
     saved = {
-        "domains": "\n".join(authority.domains or ()),
+        "domains": "\n".join(map(unicode_domain, authority.domains or ())),
         "is_global": "on" if authority.is_global else "",
         "max_accounts": "" if authority.max_accounts is None else str(authority.max_accounts),
         "max_aliases": "" if authority.max_aliases is None else str(authority.max_aliases),

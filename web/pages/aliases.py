@@ -21,6 +21,7 @@ from mailraft.web.pages.forms import (
     redisplay,
     render_form,
 )
+from mailraft.wire.addresses import display_name
 from mailraft.wire.errors import EtagMismatchError
 
 ROUTES: Final = WebRoutes()
@@ -54,7 +55,10 @@ async def create_alias(context: WebContext) -> web.Response:
 @ROUTES.get(f"{PATH}/edit", RouteAccess.DOMAIN_ADMIN)
 async def show_alias(context: WebContext, error: FormError | None = None) -> web.Response:
     alias = await aliases.get_alias(context.administration, context.query.get("name", ""))
-    saved = {"targets": "\n".join(alias.targets), "etag": aliases.compute_etag(alias)}
+    saved = {
+        "targets": "\n".join(map(display_name, alias.targets)),
+        "etag": aliases.compute_etag(alias),
+    }
     return render_form(context, "admin/alias.html", error, saved, alias=alias)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
@@ -12,7 +13,10 @@ from mailraft.accounts.shares import names
 from mailraft.accounts.shares.grants import RIGHTS_BY_LEVEL
 from mailraft.accounts.shares.reports import GrantDescription
 from mailraft.common.sizes import format_size, parse_size
+from mailraft.wire.addresses import unicode_domain
 
+# A local part is matched together with its @, and is left as it is.
+_WORD: Final = re.compile(r"[\w+=-]+(?:\.[\w+=-]+)*@?")
 _UNITS_MS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000}
 _ACCESS_LEVELS: Final = {
     frozenset(): "No access to mail",
@@ -27,6 +31,14 @@ def build_url(path: str, /, **query: str) -> str:
     """Return a path with those query parameters that are not empty."""
     encoded = urlencode({name: value for name, value in query.items() if value})
     return f"{path}?{encoded}" if encoded else path
+
+
+def format_unicode(text: str) -> str:
+    """Return a name or a sentence with its international domains in Unicode."""
+    if "xn--" not in text.lower():
+        return text
+    converted = _WORD.sub(lambda word: word[0] if "@" in word[0] else unicode_domain(word[0]), text)
+    return type(text)(converted)  # The result of a macro must not be escaped a second time.
 
 
 def format_number(number: int, noun: str = "", plural: str = "") -> str:
@@ -72,7 +84,7 @@ def format_sentence(message: str) -> str:
     """Turn a message into a sentence. An address at its beginning keeps its spelling."""
     if message.partition(" ")[0].isalpha():
         message = message[0].upper() + message[1:]
-    return message.removesuffix(".") + "."
+    return format_unicode(message).removesuffix(".") + "."
 
 
 def format_notice(confirmation: str, warnings: Sequence[str]) -> str:
@@ -88,7 +100,7 @@ def format_access(grant: GrantDescription) -> str:
 
 def format_grantee(identifier: str) -> str:
     """Describe a user, a group or `anyone` in words."""
-    return "Everyone in the domain" if identifier == names.ANYONE else identifier
+    return "Everyone in the domain" if identifier == names.ANYONE else format_unicode(identifier)
 
 
 FILTERS: Final[dict[str, Callable[..., str]]] = {
@@ -99,6 +111,7 @@ FILTERS: Final[dict[str, Callable[..., str]]] = {
     "relative_time": format_relative_time,
     "size": format_short_size,
     "timestamp": format_timestamp,
+    "unicode": format_unicode,
     "url": build_url,
     "sentence": format_sentence,
 }

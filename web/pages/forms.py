@@ -20,6 +20,7 @@ from mailraft.web.core.routes import WebHandler
 from mailraft.web.pages.formats import (
     format_sentence,
 )
+from mailraft.web.pages.problems import format_problem
 from mailraft.wire.errors import MailraftError, OverQuotaError
 
 PAGE_ROWS: Final = 50
@@ -41,7 +42,7 @@ def attribute_to(field: str) -> Iterator[None]:
     try:
         yield
     except AdministrationError as error:
-        raise FormError(error.field or field, format_sentence(error.message)) from None
+        raise FormError(error.field or field, format_problem(error.message)) from None
     except OverQuotaError:
         message = "This does not fit into the quota. Delete other mail, or ask for more storage."
         raise FormError(field, message) from None
@@ -49,7 +50,7 @@ def attribute_to(field: str) -> Iterator[None]:
         converted = convert_error(error)
         if converted.status >= 500:
             raise converted from None
-        raise FormError(field, format_sentence(converted.detail)) from None
+        raise FormError(field, format_problem(converted.detail)) from None
 
 
 def redisplay(
@@ -97,6 +98,11 @@ def read_text(context: WebContext, field: str) -> str:
     if text := context.form.get(field, "").strip():
         return text
     raise FormError(field, "Fill in this field.")
+
+
+def read_address(context: WebContext, field: str) -> str:
+    """Return the name or the address in a required field, without a display name."""
+    return extract_address(read_text(context, field))
 
 
 def read_checkbox(context: WebContext, field: str) -> bool:

@@ -20,6 +20,7 @@ from mailraft.web.pages.forms import (
     redisplay,
     render_form,
 )
+from mailraft.wire.addresses import display_name
 
 ROUTES: Final = WebRoutes()
 PATH: Final = "/account/forwarding"
@@ -43,7 +44,10 @@ async def change_forwarding(context: WebContext) -> web.Response:
 async def load_forwarding_form(admin: AdminContext, account_id: str) -> dict[str, str]:
     """Return the values of the form's fields."""
     targets, keep_copy = await forwarding.get_forwarding(admin, account_id)
-    return {"targets": "\n".join(targets), "keep_copy": "on" if keep_copy or not targets else ""}
+    return {
+        "targets": "\n".join(map(display_name, targets)),
+        "keep_copy": "on" if keep_copy or not targets else "",
+    }
 
 
 async def save_forwarding_form(context: WebContext, admin: AdminContext, account_id: str) -> str:

@@ -10,8 +10,10 @@ from mailraft.web.pages import (
     emptying,
     formats,
     forwarding,
+    groups,
     overview,
     passwords,
+    problems,
     queue,
     status,
 )
@@ -24,9 +26,10 @@ ROUTES = WebRoutes(
     deleted_mail.ROUTES,
     emptying.ROUTES,
     forwarding.ROUTES,
+    groups.ROUTES,
     overview.ROUTES,
     passwords.ROUTES,
     queue.ROUTES,
     status.ROUTES,
 )
-ROUTES.filters |= formats.FILTERS
+ROUTES.filters |= formats.FILTERS | {"problem": problems.format_problem}

@@ -63,7 +63,7 @@ def find_rejected_field(reply):
 async def test_every_page_opens_without_scripts_or_inline_styles(admin):
     """The browser tests visit the same lists, so a new page must be added to them."""
     pages = {*samples.USER_PAGES, *samples.ADMIN_PAGES}
-    others = {"/", "/admin/admins/edit", *(each.split("?")[0] for each in samples.ODD_ADMIN_PAGES)}
+    others = {"/", *samples.DETAIL_PAGES, *(each.split("?")[0] for each in samples.ODD_ADMIN_PAGES)}
     assert {each.path for each in ROUTES if each.method == "GET"} == pages | others
     for path in pages:
         reply = await admin.get(path)
