@@ -108,6 +108,10 @@ CLOCK_JUMPS = 6
 DOMAINS = 6
 # An alias can be set or deleted on the condition that it has not changed.
 ALIAS_ETAGS = 6
+# An account can replace an alias without receiving the mail of the lists that name the alias.
+NEW_OWNERS = 6
+# The members of a disabled team mailbox cannot write to it. Their reads need no level to fail.
+DISABLED_TEAMS = 6
 # Gateways send the out-of-office reply of an account, and the web process may change it.
 OUT_OF_OFFICE = 6
 # This table maps each feature level to the release that introduced it.
@@ -233,6 +237,8 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.ColdShardRecord": COLD_STORAGE,
         "mailraft.internal.v1.PackRecord": COLD_STORAGE,
         "mailraft.internal.v1.CreateAccount.replaced_alias_targets": RENAMES,
+        "mailraft.internal.v1.CreateAccount.new_owner": NEW_OWNERS,
+        "mailraft.internal.v1.Command.close_disabled_team": DISABLED_TEAMS,
         "mailraft.internal.v1.UpdateAccount.freeze_ms": RENAMES,
         "mailraft.internal.v1.DeleteAccount.alias_target": RENAMES,
         "mailraft.internal.v1.AccountRecord.frozen_until_ms": RENAMES,

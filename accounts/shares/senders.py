@@ -6,6 +6,7 @@ from mailraft.accounts.shares.grantees import filter_current
 from mailraft.accounts.shares.groups import list_members
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.v1 import common_pb2
+from mailraft.wire.name_search import TEAM_ATTRIBUTE
 
 
 async def list_delegated_senders(client: AsyncClient, owner_id: str) -> set[str]:
@@ -14,6 +15,10 @@ async def list_delegated_senders(client: AsyncClient, owner_id: str) -> set[str]
         grants = await client.list_rights(
             owner_id, account_wide_only=True, consistency=Consistency.LEASE
         )
+        if any(each.send_as for each in grants):
+            owner = await client.get_account(owner_id, consistency=Consistency.LEASE)
+            if owner.disabled and TEAM_ATTRIBUTE in owner.attributes:
+                return set()
     except (errors.AccountNotFoundError, errors.UnimplementedError):
         return set()  # Only a login back end knows the user, or the router is older than 0.6.0.
     senders = set()

@@ -24,6 +24,7 @@ class AccountCalls(ClientBase):
         attributes: Mapping[str, str] | None = None,
         undelete_window_ms: int = 0,
         replaced_alias_targets: Sequence[str] = (),
+        new_owner: bool = False,
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
         """Create an account with its INBOX, and return the account.
@@ -32,13 +33,17 @@ class AccountCalls(ClientBase):
         `max_messages` set the quota; 0 means unlimited. If neither is given, the account gets the
         cluster's default quota. `attributes` are stored but not interpreted. If the name is an
         alias whose targets equal `replaced_alias_targets`, the account replaces it atomically
-        (feature level 5).
+        (feature level 5). With `new_owner`, other aliases that name it do not deliver to the
+        account (feature level 6).
 
         Raises AccountExistsError.
         """
         account = calls.build_account(max_bytes, max_messages, attributes, undelete_window_ms)
         request = account_pb2.CreateAccountRequest(
-            account_id=account_id, account=account, replaced_alias_targets=replaced_alias_targets
+            account_id=account_id,
+            account=account,
+            replaced_alias_targets=replaced_alias_targets,
+            new_owner=new_owner,
         )
         response: account_pb2.CreateAccountResponse = await self._write(request, args)
         return calls.require_level_met(response.served, with_incarnation(response.account))

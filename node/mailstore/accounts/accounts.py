@@ -49,9 +49,9 @@ def create_account(
     if alias is not None:
         context.txn.delete(alias_key)
         # Gateways ignore alias targets that are older than the deletion of an account. Those that
-        # have reached the replaced alias must reach this account as well.
+        # have reached the replaced alias must reach this account as well, unless the owner is new.
         if edited := context.txn.edit(keys.tombstone(prefix), record_pb2.AccountTombstone):
-            edited.deleted_ms = 0
+            edited.deleted_ms = context.now_ms if command.new_owner else 0
     record = record_pb2.AccountRecord(
         format=rules.FORMAT,
         creation_index=context.entry_index,

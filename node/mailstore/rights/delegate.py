@@ -1,6 +1,7 @@
 """The effective rights of a delegate in one account.
 
-A check costs one lookup each for the user, `anyone` and every group, and none without a principal.
+A check costs one lookup each for the account, the user, `anyone` and every group, and none without
+a principal.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.errors import MailstoreError, mailbox_not_found_error
 from mailraft.v1 import error_pb2
 from mailraft.wire import rights
+from mailraft.wire.name_search import TEAM_ATTRIBUTE
 
 WHOLE_ACCOUNT = 0  # This is also the parent of the top-level mailboxes.
 # These documents are the only ones that an administrator of the whole account may use.
@@ -33,6 +35,17 @@ class Delegate:
 
     @classmethod
     def load(cls, view: View, prefix: bytes, grantee_ids: Sequence[bytes]) -> Delegate:
+        """Read the effective rights of some grantees, who have none in a disabled team mailbox.
+
+        The shares of a disabled user stay valid, so that colleagues can take over the mail.
+        """
+        account = record_pb2.AccountRecord.FromString(view.get(keys.account_record(prefix)) or b"")
+        if account.disabled and any(each.key == TEAM_ATTRIBUTE for each in account.attributes):
+            return cls(grantee_ids[0])
+        return cls.load_granted(view, prefix, grantee_ids)
+
+    @classmethod
+    def load_granted(cls, view: View, prefix: bytes, grantee_ids: Sequence[bytes]) -> Delegate:
         """Read the rights of some grantees, of which the first is the delegate's own account."""
         rows = view.get_many([keys.grantee(prefix, each) for each in grantee_ids])
         return cls(grantee_ids[0], (*map(record_pb2.GranteeRecord.FromString, filter(None, rows)),))

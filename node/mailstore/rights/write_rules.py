@@ -69,7 +69,8 @@ def authorize(context: CommandContext, command: pb.Command, action: str) -> Comm
     arguments = getattr(command, action)
     queries.get_account(context.txn, arguments.account_id)
     prefix = account_key_prefix(arguments.account_id)
-    delegate = Delegate.load(context.txn, prefix, command.grantee_ids)
+    load = Delegate.load if command.close_disabled_team else Delegate.load_granted
+    delegate = load(context.txn, prefix, command.grantee_ids)
     _RULES[action](_WriteScope(delegate, context.txn, prefix), arguments)
     delegate.require_any_grant()
     return context._replace(delegate=delegate)

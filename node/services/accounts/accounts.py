@@ -60,6 +60,7 @@ class AccountHandler:
             attributes=convert.to_attribute_records(account.attributes.items()),
             undelete_window_ms=account.undelete_window_ms,
             replaced_alias_targets=request.replaced_alias_targets,
+            new_owner=request.new_owner,
         )
         serialized = action.SerializeToString(deterministic=True)
         fingerprint = mutations.compute_fingerprint("create_account", serialized)

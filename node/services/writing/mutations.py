@@ -23,7 +23,7 @@ from mailraft.node.services.base import HandlerCall, run_concurrently
 from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import incarnations
 from mailraft.v1 import common_pb2, error_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 from mailraft.wire.slots import compute_slot
 
 
@@ -150,6 +150,8 @@ def prepare_write(
     command, options = command_pb2.Command(), request.write_options
     if grantee_ids := grantees.list_writer_ids(options, request.account_id):
         command.grantee_ids.extend(grantee_ids)
+        level = call.node.cluster.feature_level
+        command.close_disabled_team = level >= feature_levels.DISABLED_TEAMS
         # A stored reply belongs to one principal, whose groups may change between attempts.
         fingerprint = compute_fingerprint("principal", grantee_ids[0], fingerprint)
     command.request_id, command.fingerprint = request.request_id, fingerprint
