@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
-from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
+from mailraft.accounts.domains.cache import DomainCache
+from mailraft.accounts.domains.published import publish_settings
+from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.accounts.queue.entries import MOVE_KIND
-from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.shares.senders import list_delegated_senders
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, MailraftError
 from mailraft.gateway.auth.identity import create_resolver
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
 from mailraft.gateway.auth.recipients import ExternalRecipients
@@ -55,6 +58,7 @@ from mailraft.gateway.sessions.service import SessionControl
 from mailraft.v1.session_pb2 import GatewayDelivery
 
 PROBE_INTERVAL_S: Final = 5.0  # The interval between readiness probes.
+DOMAINS_INTERVAL_S: Final = 1.0
 _IMAP, _MANAGESIEVE = ImapSettings(), ManageSieveOptions()
 
 
@@ -106,11 +110,12 @@ class GatewayOptions:
     pop3: Pop3Options = field(default_factory=Pop3Options)
     proxy: ProxyPolicy = field(default_factory=ProxyPolicy)
     mail_log: MailLog = field(default_factory=MailLog)
-    recipient_delimiter: RecipientDelimiter = DEFAULT_DELIMITER
+    recipient_delimiter: RecipientDelimiter | None = None  # None selects the stored policy.
     quota_grace: QuotaGrace = NO_GRACE
     imap_options: ImapOptions | None = None
     managesieve_options: ManageSieveOptions | None = None
-    share_across_domains: bool = False
+    share_across_domains: bool | None = None  # None selects the stored policy.
+    publish_address_settings: bool = False
 
     def get_imap_options(self) -> ImapOptions:
         """Return the options of IMAP. Raises ValueError if they are given in both ways."""
@@ -154,6 +159,11 @@ class Gateway:
         self._client, self._options = mail, options
         self._readiness = ReadinessProbe(mail)
         self._monitor_task: asyncio.Task[None] | None = None
+        overrides = AddressOverrides(
+            options.domains, options.recipient_delimiter, options.share_across_domains
+        )
+        self._domains = DomainCache(mail, overrides, lists_changes=True)
+        self._domain_tasks: list[asyncio.Task[None]] = []
         self._learning: SpamLearning | None = None
         self._imap_server: ImapServer | None = None
         self._metrics = GatewayMetrics(options.registry)
@@ -190,10 +200,13 @@ class Gateway:
         options = self._options
         self._monitor_task = asyncio.create_task(self._monitor())
         domains = [*options.domains, *options.logins.recipient_domains]
-        recipients = ExternalRecipients(options.logins.external_backends, domains, self._metrics)
-        addresses = create_resolver(
-            self._client, options.domains, recipients, options.recipient_delimiter
+        recipients = ExternalRecipients(
+            options.logins.external_backends,
+            domains,
+            self._metrics,
+            get_table=lambda: self._domains.table,
         )
+        addresses = create_resolver(self._client, self._domains, recipients)
         logins = LoginManager(
             self._client,
             addresses,
@@ -217,7 +230,7 @@ class Gateway:
             lessons=lessons,
             sessions=self._sessions,
             watching=self._session_control.watching,
-            sharing=SharingPolicy(options.domains, options.share_across_domains),
+            sharing=self._domains,
         )
         warnings = QuotaWarnings(
             self._client,
@@ -287,13 +300,20 @@ class Gateway:
         )
         self._session_control.sweep_groups(logins.groups)
         self._queue.start()
+        self._domain_tasks.append(asyncio.create_task(self._follow_domains()))
+        if options.publish_address_settings:
+            publishing = publish_settings(self._client, self._domains.table.overrides)
+            self._domain_tasks.append(asyncio.create_task(publishing))
         return bound_addresses
 
     def checks(self) -> Mapping[str, str]:
         """Return the failure reason of each readiness check by name, or "" for a check that
         passes.
         """
-        return {"cluster": self._readiness.failure}
+        failure = self._readiness.failure
+        if not failure and self._domains.failure is not None and not self._domains.is_loaded:
+            failure = f"the domains cannot be read: {self._domains.failure}"
+        return {"cluster": failure}
 
     def _record_login(self, attempt: LoginAttempt) -> None:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()
@@ -311,18 +331,28 @@ class Gateway:
             await self._readiness.probe(PROBE_INTERVAL_S)
             await asyncio.sleep(PROBE_INTERVAL_S)
 
+    async def _follow_domains(self) -> None:
+        """Keep the domains current while no mail arrives, and end suspended users' sessions."""
+        while True:
+            with suppress(MailraftError):  # The readiness check reports this.
+                self._session_control.end_suspended_sessions(await self._domains.read())
+            await asyncio.sleep(DOMAINS_INTERVAL_S)
+
     async def stop(self, grace_s: float) -> None:
         """Stop accepting connections, and close those that are still open after `grace_s`
         seconds.
         """
         if self._monitor_task is not None:
             self._monitor_task.cancel()
+        for task in self._domain_tasks:
+            task.cancel()
         queue_stopped = asyncio.create_task(self._queue.stop(grace_s))
         await self._listeners.close(grace_s)
         await queue_stopped
         if self._learning is not None:
             await self._learning.close()
         self._filter.close()
+        self._domains.close()
         for backend in self._options.logins.external_backends:
             await backend.close()
         await self._session_control.close()

@@ -71,6 +71,7 @@ class WebServer:
         if listener is not None:
             await listener.close(grace_s)
             await self._runner.cleanup()
+        self.services.logins.domains.close()
         for backend in self.services.options.logins.external_backends:
             await backend.close()
 

@@ -44,6 +44,10 @@ class MailAddress(NamedTuple):
         """Return the address without quoting, as it appears in an account id or an alias name."""
         return f"{self.local_part}@{self.domain}" if self.domain else self.local_part
 
+    def with_ascii_domain(self) -> MailAddress:
+        """Return the address with an international domain as A-labels, which need no SMTPUTF8."""
+        return self if self.domain.isascii() else self._replace(domain=ascii_domain(self.domain))
+
     def to_quoted(self) -> str:
         """Return the address with its local part quoted where necessary, as SMTP requires.
 

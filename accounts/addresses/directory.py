@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, Self
 from mailraft.accounts.addresses.former_names import is_former_name
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_intents import CopyMark
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.concurrency import run_concurrently
 from mailraft.v1 import account_pb2, login_pb2
@@ -143,10 +144,11 @@ def with_forwarding(
     return attributes
 
 
-def canonicalize(name: str, domains: Sequence[str]) -> str:
+def canonicalize(name: str, domains: Domains) -> str:
     """Return the id that a new account gets for a user name: folded, and without a local domain."""
     address = MailAddress.parse(fold(name))
-    is_local = not domains or address.domain in map(ascii_domain, domains)
+    table = DomainTable.coerce(domains)
+    is_local = not table.local_domains or table.is_configured(address.domain)
     # Without its domain, `a@b@example.org` would be taken for the address `a@b`.
     if is_local and "@" not in address.local_part:
         return address.local_part
@@ -161,9 +163,11 @@ class AddressDirectory:
     the original account. All lookups raise MailraftError if the store does not respond.
     """
 
-    def __init__(self, mail: AsyncClient, index: NameIndex, domains: Sequence[str]) -> None:
-        self._client, self._index, self.delimiter = mail, index, index.delimiter
-        self._domains = [ascii_domain(each) for each in domains]
+    def __init__(self, mail: AsyncClient, index: NameIndex, domains: Domains) -> None:
+        self._client = mail
+        self._index = index
+        self.table = DomainTable.coerce(domains)
+        self.delimiter = self.table.delimiter
         self._entries: dict[str, DirectoryEntry | None] = {}
         self._accounts: dict[str, account_pb2.Account] = {}
         self._deleted_ms: dict[str, int] = {}  # This is for names that have no account at present.
@@ -195,7 +199,7 @@ class AddressDirectory:
 
     def is_local(self, domain: str) -> bool:
         """Return whether the domain is local, which means that `user@domain` maps to `user`."""
-        return not self._domains or ascii_domain(domain) in self._domains
+        return self.table.is_local(domain)
 
     def is_own_account(self, address: MailAddress, entry: DirectoryEntry) -> bool:
         """Return whether the entry is an account that the address names directly, without an
@@ -265,7 +269,7 @@ class AddressDirectory:
         would take over that mail. The exception is the name that an account had before a rename.
         Raises UnusableNameError.
         """
-        name = canonicalize(user_name, self._domains)
+        name = canonicalize(user_name, self.table)
         address = MailAddress.parse(name)
         if (
             not address.local_part
@@ -277,8 +281,9 @@ class AddressDirectory:
             raise UnusableNameError("a login back end has returned a name that is no account id")
         names = dict.fromkeys([fold(user_name), name])
         keys = [(each, "") for each in names]
-        if self._domains and not MailAddress.parse(user_name).domain:
-            keys.append((address._replace(domain=self._domains[0]).to_unquoted(), ""))
+        if self.table.local_domains and not MailAddress.parse(user_name).domain:
+            first_domain = ascii_domain(self.table.local_domains[0])
+            keys.append((address._replace(domain=first_domain).to_unquoted(), ""))
         if entry := await self._search(keys, accounts_only=True):
             return entry
         for key, _ in keys:
@@ -286,6 +291,9 @@ class AddressDirectory:
                 return entry
         if any(self._entries.get(each) for key in names for each in self._candidate_names(key)):
             raise UnusableNameError("a login back end has returned the name of an alias as a user")
+        # A new account in an alias domain would take the mail of the user in the target domain.
+        if target := self.table.get_alias_target(MailAddress.parse(user_name).domain):
+            return await self.find_user(address._replace(domain=target).to_unquoted())
         if self.delimiter.strip(address) != address:
             for key, _ in keys:
                 if (entry := await self.find(MailAddress.parse(key))) and entry.extension:
@@ -323,6 +331,8 @@ class AddressDirectory:
             entry := await self._find_users(await look_up(address._replace(local_part=user)))
         ):
             return entry._replace(extension=extension)
+        if target := self.table.get_alias_target(address.domain):
+            return await self.find_external(address._replace(domain=target), look_up)
         return None
 
     async def find_external_owner(
@@ -333,7 +343,10 @@ class AddressDirectory:
         With the delimiter `-`, the account `anna` must not take the mail of the user `anna-maria`.
         """
         try:
-            return await self._find_users(await look_up(address))
+            names = await look_up(address)
+            if not names and (target := self.table.get_alias_target(address.domain)):
+                names = await look_up(address._replace(domain=target))
+            return await self._find_users(names)
         except errors.UnavailableError as error:
             # Hardly any user's own address has a plus sign, so such mail continues in an outage.
             has_plus = address.local_part.startswith(f"{self.delimiter.strip(address).local_part}+")
@@ -350,8 +363,9 @@ class AddressDirectory:
         return entries[0]._replace(targets=tuple(targets), co_owners=tuple(entries[1:]))
 
     async def find_catch_all(self, domain: str) -> DirectoryEntry | None:
-        """Return the catch-all alias `@domain`, or None if the domain has none."""
-        return await self._search([(f"@{domain}", "")], pointers_first=True) if domain else None
+        """Return the catch-all alias of a domain or of the target of an alias domain, or None."""
+        keys = [(f"@{each}", "") for each in (domain, self.table.get_alias_target(domain)) if each]
+        return await self._search(keys, pointers_first=True)
 
     async def find_target(
         self, holder: DirectoryEntry, target: str, domain: str
@@ -430,6 +444,8 @@ class AddressDirectory:
             return
         user, extension = self.delimiter.split(address.local_part)
         domains = [address.domain]
+        if target := self.table.get_alias_target(address.domain):
+            domains.append(target)
         if address.domain and self.is_local(address.domain):
             domains.append("")
         for domain in domains:

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
-from mailraft.accounts.addresses.delimiter import RecipientDelimiter, get_delimiter
+from mailraft.accounts.addresses.delimiter import ALLOWED_CHARACTERS, RecipientDelimiter
 from mailraft.accounts.addresses.name_pointers import PointerReader
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.pacing import Pacer
@@ -30,6 +30,8 @@ SCAN_OVERHEAD_NAMES: Final = 100
 # A lookup waits this long for a listing, which then continues in the background.
 SCAN_WAIT_S: Final = 3.0
 ENTRIES_MAX: Final = 1_000_000
+# Keys that end at any possible delimiter remain valid when the address policy changes.
+_ANY_DELIMITER: Final = RecipientDelimiter(ALLOWED_CHARACTERS)
 
 
 class NameIndex:
@@ -38,14 +40,7 @@ class NameIndex:
     The index also records which account names have been reused after a deletion.
     """
 
-    def __init__(
-        self,
-        mail: AsyncClient,
-        now: Callable[[], float] = time.monotonic,
-        *,
-        delimiter: RecipientDelimiter | None = None,
-    ) -> None:
-        self.delimiter = delimiter or get_delimiter()
+    def __init__(self, mail: AsyncClient, now: Callable[[], float] = time.monotonic) -> None:
         self.pointers = PointerReader(mail, now)
         self._client, self._now = mail, now
         self._spellings: dict[str, list[tuple[int, str]]] = {}
@@ -74,8 +69,8 @@ class NameIndex:
         return [name for _, name in sorted(self._spellings.get(folded, ()))]
 
     def is_reused(self, address: str) -> bool:
-        """Return whether an account with the user part of this address has been recreated."""
-        return self.delimiter.fold_user(address) in self._reused_users
+        """Return whether the account of this address may have been recreated."""
+        return _ANY_DELIMITER.fold_user(address) in self._reused_users
 
     async def refresh(self, max_age_s: float = 0.0) -> None:
         """Rebuild the index if it is older than `max_age_s` and the rate limit permits a
@@ -111,7 +106,7 @@ class NameIndex:
         try:
             async for created_time_ms, name, is_reused in self._list_names():
                 if is_reused:
-                    reused_users.add(self.delimiter.fold_user(name))
+                    reused_users.add(_ANY_DELIMITER.fold_user(name))
                 self._budget_names -= 1
                 if (folded := fold(name)) != name:
                     names_by_folded.setdefault(folded, []).append((created_time_ms, name))

@@ -18,7 +18,7 @@ from mailraft.accounts.addresses.rename_intents import (
 from mailraft.wire import errors
 from mailraft.wire.addresses import MailAddress, ascii_domain
 
-CACHED_DOMAINS_MAX: Final = 1_000
+CACHED_DOMAINS_MAX: Final = 50_000
 _NO_MATCH, _BARE, _WITHOUT_EXTENSION, _EXACT = range(4)
 
 
@@ -42,6 +42,8 @@ class DomainRenameGuard:
         if not (address.domain and address.local_part) or _rank(entry) == _EXACT:
             return entry
         domain = ascii_domain(address.domain)
+        if target := directory.table.get_alias_target(domain):
+            await self.find(directory, address._replace(domain=target))
         if domains := await self._find_rename(directory, domain, use_cache=entry is not None):
             if await _is_moving(directory, address, entry, *domains):
                 raise AddressMovingError(f"the domain {domains[0]} is being renamed")

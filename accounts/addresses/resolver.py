@@ -8,9 +8,11 @@ only the address itself and the external targets, and LMTP delivers to all local
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
@@ -23,6 +25,9 @@ from mailraft.accounts.addresses.directory import (
 )
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.rename_guard import DomainRenameGuard
+from mailraft.accounts.domains.cache import DomainCache
+from mailraft.accounts.domains.suspension import DomainSuspendedError
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient
 from mailraft.common.pacing import Pacer
 from mailraft.v1 import account_pb2
@@ -93,28 +98,50 @@ class _AliasTarget(NamedTuple):
 class AddressResolver:
     """Resolves mail addresses and login names to accounts, following aliases.
 
-    In the given domains, `user@domain` maps to the account `user`. If no domains are given, this
-    applies to every domain. `look_up` asks the login back ends about addresses that the store does
+    `domains` is a server's cache of the stored domains, a fixed table, or only a list of the
+    local domains. `look_up` asks the login back ends about addresses that the store does
     not know. All methods raise MailraftError if the store or a back end does not respond.
     """
 
     def __init__(
         self,
         mail: AsyncClient,
-        domains: Sequence[str] = (),
+        domains: DomainCache | Domains = (),
         look_up: RecipientLookup | None = None,
         *,
         delimiter: RecipientDelimiter | None = None,
     ) -> None:
-        self._client, self._domains, self._look_up = mail, tuple(domains), look_up
-        self._index = NameIndex(mail, delimiter=delimiter)
-        self.delimiter = self._index.delimiter
+        self._client = mail
+        self._look_up = look_up
+        self._index = NameIndex(mail)
         self._guard = DomainRenameGuard()
+        self._source: DomainCache | DomainTable
+        if isinstance(domains, DomainCache):
+            self._source = domains
+        else:
+            table = DomainTable.coerce(domains)
+            if delimiter is not None:
+                table = replace(table, overrides=replace(table.overrides, delimiter=delimiter))
+            self._source = table
+
+    @property
+    def table(self) -> DomainTable:
+        """The domains and the address policy as of the latest lookup."""
+        return self._source.table if isinstance(self._source, DomainCache) else self._source
+
+    async def read_table(self) -> DomainTable:
+        """Return the current domains and address policy."""
+        return await self._source.read() if isinstance(self._source, DomainCache) else self._source
+
+    @property
+    def delimiter(self) -> RecipientDelimiter:
+        """The recipient delimiter as of the latest lookup."""
+        return self.table.delimiter
 
     @property
     def domains(self) -> Sequence[str]:
         """The domains in which `user@domain` maps to the account `user`."""
-        return self._domains
+        return self.table.local_domains
 
     @property
     def look_up(self) -> RecipientLookup | None:
@@ -122,8 +149,9 @@ class AddressResolver:
         return self._look_up
 
     async def find_destinations(self, address: str) -> Sequence[DeliveryTarget]:
-        """Return the accounts and mailboxes to which LMTP delivers the mail for an address."""
-        return tuple(await self.resolve(address))
+        """Return the accounts and mailboxes of an address, even while its domain is suspended."""
+        await self.read_table()
+        return tuple(await self._find_recipients(address, is_expanded=True))
 
     async def resolve(
         self, address: str, *, is_expanded: bool = True
@@ -132,8 +160,29 @@ class AddressResolver:
 
         The result is empty for an unknown user. Raises ExternalTargetError for an alias that the
         MTA has to expand. Before the MTA has expanded the address, which `is_expanded` indicates,
-        that includes an alias that forwards the mail and keeps a copy.
+        that includes an alias that forwards the mail and keeps a copy. Raises DomainSuspendedError.
         """
+        table = await self.read_table()
+        domain = MailAddress.parse(address).domain
+        if table.is_suspended(domain):
+            raise DomainSuspendedError
+        recipients = await self._find_recipients(address, is_expanded=is_expanded)
+        if not recipients:
+            self._check_domain_is_known(domain)
+        # One suspended member of an alias must not delay the mail of the others.
+        elif all(table.is_account_suspended(each.account_id) for each in recipients):
+            raise DomainSuspendedError
+        return recipients
+
+    def _check_domain_is_known(self, domain: str) -> None:
+        """Raise UnavailableError if a domain may have been added since the last known table."""
+        is_outdated = isinstance(self._source, DomainCache) and self._source.failure is not None
+        if is_outdated and not self.table.is_hosted(domain):
+            raise errors.UnavailableError("the list of domains is out of date")
+
+    async def _find_recipients(
+        self, address: str, *, is_expanded: bool
+    ) -> Mapping[DeliveryTarget, LocalRecipient]:
         expansion, parsed = self._new_expansion(catch_all=True), MailAddress.parse(address)
         entry = await expansion.find(parsed)
         if entry is None or await expansion.is_dangling(parsed, entry):
@@ -166,7 +215,7 @@ class AddressResolver:
 
     def canonicalize(self, name: str) -> str:
         """Return the form that all spellings of a user name have in common."""
-        return canonicalize(name, self._domains)
+        return canonicalize(name, self.table)
 
     async def find_senders(
         self, address: str, list_delegates: DelegateLookup | None = None
@@ -186,8 +235,11 @@ class AddressResolver:
 
     async def is_known(self, address: str) -> bool:
         """Return whether the address reaches an account or an alias, so that its mail is
-        accepted.
+        accepted. Raises DomainSuspendedError.
         """
+        table = await self.read_table()
+        if table.is_suspended(MailAddress.parse(address).domain):
+            raise DomainSuspendedError
         expansion, parsed = (
             self._new_expansion(catch_all=True, shallow=True),
             MailAddress.parse(address),
@@ -196,6 +248,7 @@ class AddressResolver:
         exists = entry is not None and not await expansion.is_dangling(parsed, entry)
         if not exists:
             expansion.directory.check_available()
+            self._check_domain_is_known(parsed.domain)
         return exists
 
     async def expand_alias(self, address: str) -> Sequence[str]:
@@ -204,6 +257,7 @@ class AddressResolver:
         The result is empty if the address is not an alias. Raises AliasLoopError, and ValueError if
         a target is not a valid address.
         """
+        await self.read_table()
         expansion, parsed = (
             self._new_expansion(catch_all=True, shallow=True),
             MailAddress.parse(address),
@@ -221,7 +275,10 @@ class AddressResolver:
                 await expansion.qualify(target, parsed.domain) or parsed
                 for target in await expansion.resolve_shallow_targets(parsed, entry)
             ]
-        return list(dict.fromkeys(each.to_quoted() for each in results))
+        # Postfix sends a target as it is, even to a server without SMTPUTF8. It recognizes the
+        # alias's own address, at which the expansion ends, only in the spelling of its query.
+        encoded = (each if each == parsed else each.with_ascii_domain() for each in results)
+        return list(dict.fromkeys(each.to_quoted() for each in encoded))
 
     async def find_name(self, name: str) -> DirectoryEntry | None:
         """Return the account or alias with this name, in any letter case or encoding, or None."""
@@ -235,16 +292,16 @@ class AddressResolver:
         directory, address = self._new_directory(), MailAddress.parse(entry.name)
         directory.assume(entry)
         # A catch-all would hide every mistyped target.
-        expansion = _Expansion(directory, self._domains, self._look_up, catch_all=False)
+        expansion = _Expansion(directory, self._look_up, catch_all=False)
         await expansion.expand(address, entry)
         targets = await expansion.resolve_targets(address, entry)
         return [text for text, each in zip(entry.targets, targets, strict=True) if not each.entry]
 
     async def _expand_owners(self, name: str, *, query_backends: bool) -> _Expansion:
+        await self.read_table()
         look_up, parsed = self._look_up if query_backends else None, MailAddress.parse(name)
         expansion = _Expansion(
             self._new_directory(),
-            self._domains,
             look_up,
             catch_all=False,
             owners_only=True,
@@ -265,12 +322,11 @@ class AddressResolver:
         return expansion
 
     def _new_directory(self) -> AddressDirectory:
-        return AddressDirectory(self._client, self._index, self._domains)
+        return AddressDirectory(self._client, self._index, self.table)
 
     def _new_expansion(self, *, catch_all: bool, shallow: bool = False) -> _Expansion:
         return _Expansion(
             self._new_directory(),
-            self._domains,
             self._look_up,
             catch_all=catch_all,
             shallow=shallow,
@@ -296,7 +352,6 @@ class _Expansion:
     def __init__(
         self,
         directory: AddressDirectory,
-        domains: Sequence[str],
         look_up: RecipientLookup | None,
         *,
         catch_all: bool,
@@ -304,7 +359,9 @@ class _Expansion:
         owners_only: bool = False,
         guard: DomainRenameGuard | None = None,
     ) -> None:
-        self.directory, self._domains, self._catch_all = directory, domains, catch_all
+        self.directory = directory
+        self._domains = directory.table.local_domains
+        self._catch_all = catch_all
         self.destinations: dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]] = {}
         self.external: dict[MailAddress, None] = {}
         self.own_account, self._owners_only = "", owners_only
@@ -474,8 +531,8 @@ class _Expansion:
         target = self.with_domain(target, domain)
         self.external[target] = None
         # Mail for an unknown local address will probably bounce, so it must not be the only copy.
-        is_local = bool(self._domains) and self.directory.is_local(target.domain)
-        if is_local or ascii_domain(target.domain) == ascii_domain(domain):
+        is_hosted = self.directory.table.is_hosted(target.domain)
+        if is_hosted or ascii_domain(target.domain) == ascii_domain(domain):
             self._forwards_only |= {each: False for each in path if each in self._forwards_only}
 
     async def is_dangling(self, address: MailAddress, entry: DirectoryEntry) -> bool:
@@ -554,7 +611,7 @@ class _Expansion:
             return self.with_domain(target.address, domain)
         redirected = None
         domains = [domain] if domain and self.directory.is_local(domain) else []
-        for each in (*domains, *self._domains):
+        for each in itertools.chain(domains, self._domains):
             candidate = target.address._replace(domain=ascii_domain(each))
             entry = await self.find(candidate)
             if entry is None or entry.name == target.entry.name:

@@ -21,35 +21,51 @@ from mailraft.accounts.domains.records import (
     NAMES_PREFIX,
     POLICY_DOCUMENT,
     PREFIX,
+    SETTINGS_DOCUMENT,
     AddressPolicy,
+    DamagedDomainRecordError,
     DomainRecord,
+    PublishedSettings,
     decode_record,
 )
 from mailraft.accounts.domains.table import AddressOverrides, DomainTable
-from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.client import AsyncClient, Consistency, ObjectType, errors
 from mailraft.common.pacing import Pacer
+from mailraft.v1 import document_pb2
 from mailraft.wire import limits
+from mailraft.wire.addresses import is_valid_domain
 
 log = logging.getLogger(__name__)
 
 # Writers of other releases wait for this time, so it must never be raised.
 MAX_AGE_S: Final = 0.2
 READ_DEADLINE_S: Final = 2.0
+LAST_RESORT_DEADLINE_S: Final = 5.0
+# Each denied read is written to the audit log, and only a new certificate changes its result.
+DENIED_MAX_AGE_S: Final = 3_600.0
 
 
 class DomainCache:
-    """The table of domains of one process. `table` is the last known one."""
+    """The table of domains of one process. `table` is the last known one.
+
+    With `lists_changes`, which the role web does not permit, only changed domains are read again.
+    """
 
     def __init__(
         self,
         client: AsyncClient,
         overrides: AddressOverrides | None = None,
         now: Callable[[], float] = time.monotonic,
+        *,
+        lists_changes: bool = False,
     ) -> None:
         self.table = DomainTable(overrides or AddressOverrides())
         self.failure: errors.MailraftError | None = None  # This is why the last refresh failed.
         self._client = client
         self._now = now
+        self._lists_changes = lists_changes
+        self._max_age_s = MAX_AGE_S
+        self._state = ""  # The table has every change up to this state of the account.
         self._etags: dict[str, str] | None = None  # These belong to the loaded collections.
         self._refresh: asyncio.Task[None] | None = None
         self._started_s = -math.inf
@@ -64,7 +80,7 @@ class DomainCache:
 
         Raises MailraftError if no table is known.
         """
-        required_s = self._now() - MAX_AGE_S
+        required_s = self._now() - self._max_age_s
         # A refresh that is in progress may have started too early, so a second one may follow.
         while self._refresh is not None or self._started_s <= required_s:
             refresh = self._refresh or self._start_refresh()
@@ -106,27 +122,72 @@ class DomainCache:
             self._refresh = None
 
     async def _load(self, consistency: Consistency) -> None:
+        earlier_state = self._client.session.state_of(ACCOUNT)
         etags = await self._read_etags(consistency)
-        if etags != self._etags:
-            empty = DomainTable(self.table.overrides)
-            self.table = await self._read_table(consistency) if etags else empty
-            self._etags = etags
+        if etags == self._etags:
+            # The account has other documents, whose changes then need not be listed later.
+            self._state = earlier_state
+        elif not etags:
+            self.table = DomainTable(self.table.overrides)
+            self._state = ""
+        elif not await self._load_changes(consistency):
+            state = self._client.session.state_of(ACCOUNT)
+            await self._load_all(consistency)
+            # The changes since `state` could omit a domain that was added during the listing.
+            is_exact = self._lists_changes and etags == await self._read_etags(consistency)
+            self._state = state if is_exact else ""
+        self._etags = etags
 
     async def _read_etags(self, consistency: Consistency) -> dict[str, str]:
+        is_last_resort = consistency is Consistency.SESSION and not self.is_loaded
+        deadline_s = LAST_RESORT_DEADLINE_S if is_last_resort else READ_DEADLINE_S
         try:
             account = await self._client.get_account(
-                ACCOUNT, consistency=consistency, deadline_s=READ_DEADLINE_S
+                ACCOUNT, consistency=consistency, deadline_s=deadline_s
             )
         except errors.AccountNotFoundError:
             return {}
         except errors.AccountNotAllowedError:  # The certificate is limited to other accounts.
+            self._max_age_s = DENIED_MAX_AGE_S
             return {}
+        self._max_age_s = MAX_AGE_S
         collections = account.document_collections.items()
         return {name: each.etag for name, each in collections if f"{name}/".startswith(PREFIX)}
 
-    async def _read_table(self, consistency: Consistency) -> DomainTable:
-        records = {}
-        policy = AddressPolicy()
+    async def _load_changes(self, consistency: Consistency) -> bool:
+        """Apply the recent changes to the table, and return whether they were all available."""
+        if not (self._lists_changes and self._state):
+            return False
+        try:
+            page = await self._client.list_changes(
+                ACCOUNT,
+                self._state,
+                types=[ObjectType.DOCUMENT],
+                page_size=limits.PAGE_SIZE_MAX,
+                consistency=consistency,
+            )
+        except errors.MailraftError as error:
+            if error.retryable:
+                raise
+            return False  # The state is too old, or belongs to the cluster before a restore.
+        if page.more:
+            return False
+        written = [name for each in page.changes for name in (*each.created, *each.updated)]
+        names = [each for each in written if each.startswith(PREFIX)]
+        found = await self._client.get_documents(ACCOUNT, names, consistency=consistency)
+        builder = _TableBuilder(self.table)
+        for each in page.changes:
+            for name in each.destroyed:
+                builder.remove(name)
+        for document in found.values():
+            builder.add(document)
+        self.table = builder.table
+        self._state = page.new_state
+        return True
+
+    async def _load_all(self, consistency: Consistency) -> None:
+        self._state = ""
+        builder = _TableBuilder(DomainTable(self.table.overrides))
         pacer = Pacer()
         async for document in self._client.list_documents(
             ACCOUNT,
@@ -135,17 +196,50 @@ class DomainCache:
             page_size=limits.PAGE_SIZE_MAX,
             consistency=consistency,
         ):
-            if document.name == POLICY_DOCUMENT:
-                policy = decode_record(AddressPolicy, document)
-            elif document.name.startswith(NAMES_PREFIX):
-                record = decode_record(DomainRecord, document)
-                records[record.name] = record
+            builder.add(document)
             await pacer.checkpoint()
-        return replace(self.table, policy=policy, records=records)
+        self.table = builder.table
+
+
+class _TableBuilder:
+    """Applies documents to a copy of a table, which running requests may still be using."""
+
+    def __init__(self, original: DomainTable) -> None:
+        self._records = dict(original.records)
+        self.table = replace(original, records=self._records)
+
+    def add(self, document: document_pb2.Document) -> None:
+        name = document.name
+        try:
+            if name.startswith(NAMES_PREFIX):
+                record = decode_record(DomainRecord, document)
+                self._records[name.removeprefix(NAMES_PREFIX)] = record
+            elif name == POLICY_DOCUMENT:
+                self.table = replace(self.table, policy=decode_record(AddressPolicy, document))
+            elif name == SETTINGS_DOCUMENT:
+                published = decode_record(PublishedSettings, document)
+                self.table = replace(self.table, published=published)
+        except DamagedDomainRecordError as error:
+            if name == POLICY_DOCUMENT:  # A guessed delimiter would bounce or misfile mail.
+                raise
+            log.warning("%s", error)
+            # The mail of this domain is deferred, and that of the others continues.
+            domain = name.removeprefix(NAMES_PREFIX)
+            if is_valid_domain(domain):
+                self._records[domain] = DomainRecord(domain, suspended=True, etag=document.etag)
+
+    def remove(self, name: str) -> None:
+        if name.startswith(NAMES_PREFIX):
+            self._records.pop(name.removeprefix(NAMES_PREFIX), None)
+        elif name == POLICY_DOCUMENT:
+            self.table = replace(self.table, policy=AddressPolicy())
+        elif name == SETTINGS_DOCUMENT:
+            self.table = replace(self.table, published=PublishedSettings())
 
 
 async def read_domain_table(
     client: AsyncClient, overrides: AddressOverrides | None = None
 ) -> DomainTable:
     """Return the table for a command, which needs it only once."""
-    return await DomainCache(client, overrides).read()
+    table = await DomainCache(client, overrides).read()
+    return table.inherit_published()

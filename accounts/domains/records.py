@@ -17,6 +17,7 @@ ACCOUNT: Final = WEB_ACCOUNT
 PREFIX: Final = "domains/"
 NAMES_PREFIX: Final = f"{PREFIX}names/"
 POLICY_DOCUMENT: Final = f"{PREFIX}policy"
+SETTINGS_DOCUMENT: Final = f"{PREFIX}gateway-settings"
 _NUMBER_MAX: Final = 2**63 - 1
 
 
@@ -59,26 +60,34 @@ _NUMBER_FIELDS: Final = tuple(each.name for each in fields(DomainRecord) if each
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AddressPolicy:
-    """The rules for addresses on which all processes must agree. Raises ValueError.
-
-    `local_domains` records the `domains` setting that `mailraft setup` or `mailraft up` has given
-    to the gateways, so that commands know it while no gateway runs.
-    """
+    """The rules for addresses on which all processes must agree. Raises ValueError."""
 
     recipient_delimiter: str = "+"
     share_across_domains: bool = False
-    local_domains: tuple[str, ...] = ()
     etag: str = ""
 
     def __post_init__(self) -> None:
         RecipientDelimiter(self.recipient_delimiter)
-        object.__setattr__(self, "local_domains", tuple(map(ascii_domain, self.local_domains)))
 
 
-Record = TypeVar("Record", DomainRecord, AddressPolicy)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublishedSettings:
+    """The address settings of the gateways, for commands. None stands for an unset setting."""
+
+    domains: tuple[str, ...] = ()
+    recipient_delimiter: str | None = None
+    share_across_domains: bool | None = None
+    etag: str = ""
+
+    def __post_init__(self) -> None:
+        RecipientDelimiter(self.recipient_delimiter or "")
+        object.__setattr__(self, "domains", tuple(map(ascii_domain, self.domains)))
 
 
-def encode_record(record: DomainRecord | AddressPolicy) -> bytes:
+Record = TypeVar("Record", DomainRecord, AddressPolicy, PublishedSettings)
+
+
+def encode_record(record: DomainRecord | AddressPolicy | PublishedSettings) -> bytes:
     """Return the content of a record's document, which is a JSON object."""
     values = asdict(record)
     del values["etag"]

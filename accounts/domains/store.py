@@ -14,8 +14,10 @@ from mailraft.accounts.domains.records import (
     NAMES_PREFIX,
     POLICY_DOCUMENT,
     PREFIX,
+    SETTINGS_DOCUMENT,
     AddressPolicy,
     DomainRecord,
+    PublishedSettings,
     decode_record,
     encode_record,
 )
@@ -108,6 +110,13 @@ class DomainStore:
         """Replace the policy that has the same etag, and return it with its new etag."""
         etag = await self._write([_build_put(POLICY_DOCUMENT, policy)])
         return replace(policy, etag=etag)
+
+    async def publish(self, settings: PublishedSettings) -> None:
+        """Replace the published settings of the gateways, unless they are unchanged."""
+        content = encode_record(settings)
+        document = await self._read(SETTINGS_DOCUMENT)
+        if document is None or document.content != content:
+            await self._write([PutDocument(SETTINGS_DOCUMENT, content)])
 
     async def _put(self, record: DomainRecord, *, former_target: str) -> DomainRecord:
         changes: list[DocumentChange] = [_build_put(NAMES_PREFIX + record.name, record)]

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import Final
 
-from mailraft.accounts.addresses.delimiter import RecipientDelimiter
-from mailraft.accounts.domains.records import AddressPolicy, DomainRecord
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter, get_delimiter
+from mailraft.accounts.domains.records import AddressPolicy, DomainRecord, PublishedSettings
 from mailraft.wire.addresses import MailAddress, ascii_domain
 from mailraft.wire.name_search import fold_text, get_searched_text
+
+# The account `alice` receives the mail for alice@example.org. If a back end assigns that address to
+# somebody else, the user `alice` gets an account in this domain, which has no mail (RFC 6761).
+SUBSTITUTE_DOMAIN: Final = "login.invalid"
 
 
 @dataclass(frozen=True)
@@ -39,6 +44,29 @@ class DomainTable:
     overrides: AddressOverrides = field(default_factory=AddressOverrides)
     policy: AddressPolicy = field(default_factory=AddressPolicy)
     records: Mapping[str, DomainRecord] = field(default_factory=dict)
+    published: PublishedSettings = field(default_factory=PublishedSettings)
+
+    @classmethod
+    def coerce(cls, domains: Domains) -> DomainTable:
+        """Return a table unchanged, or one without stored data for a list of local domains."""
+        if isinstance(domains, DomainTable):
+            return domains
+        return cls(AddressOverrides(tuple(domains), get_delimiter()))
+
+    def with_local_domains(self, domains: Iterable[str]) -> DomainTable:
+        """Return the table that a process with another `domains` setting has."""
+        return replace(self, overrides=replace(self.overrides, domains=tuple(domains)))
+
+    def inherit_published(self) -> DomainTable:
+        """Return the table of a command, whose unset options take the gateways' settings."""
+        own = self.overrides
+        if not own.domains:
+            own = replace(own, domains=self.published.domains)
+        if own.delimiter is None and self.published.recipient_delimiter is not None:
+            own = replace(own, delimiter=RecipientDelimiter(self.published.recipient_delimiter))
+        if own.share_across_domains is None:
+            own = replace(own, share_across_domains=self.published.share_across_domains)
+        return replace(self, overrides=own)
 
     @property
     def local_domains(self) -> Sequence[str]:
@@ -70,12 +98,19 @@ class DomainTable:
 
     def is_local(self, domain: str) -> bool:
         """Return whether `user@domain` maps to the name `user`."""
-        return not self.local_domains or self.is_configured(domain)
+        if not self.local_domains or self.is_configured(domain):
+            return True
+        target = self.get_alias_target(domain)
+        return bool(target) and self.is_configured(target)
 
     def get_alias_target(self, domain: str) -> str:
         """Return the domain of which a domain is an alias, or "" if it is no alias domain."""
         record = self.get(domain)
-        return record.alias_of if record else ""
+        if record is None:
+            return ""
+        # A restore can combine records of different times into a chain, which is not followed.
+        target = self.records.get(record.alias_of)
+        return "" if target and target.alias_of else record.alias_of
 
     def is_suspended(self, domain: str) -> bool:
         """Return whether a domain is suspended, or is an alias of a suspended domain."""
@@ -85,9 +120,23 @@ class DomainTable:
         target = self.records.get(record.alias_of, record)
         return record.suspended or target.suspended
 
+    @cached_property
+    def has_suspensions(self) -> bool:
+        """Whether any domain is suspended."""
+        return any(each.suspended for each in self.records.values())
+
+    def is_account_suspended(self, account_id: str) -> bool:
+        """Return whether every domain in which an account has its own address is suspended."""
+        domain = _get_account_domain(account_id)
+        return self.is_suspended(domain) if domain else self._are_local_domains_suspended
+
+    @cached_property
+    def _are_local_domains_suspended(self) -> bool:
+        return bool(self.local_domains) and all(map(self.is_suspended, self.local_domains))
+
     def get_home_domain(self, name: str) -> str:
         """Return the domain of an account or alias, or the first local domain if it has none."""
-        return ascii_domain(MailAddress.parse(name).domain or next(iter(self.local_domains), ""))
+        return ascii_domain(_get_account_domain(name) or next(iter(self.local_domains), ""))
 
     def search(self, text: str = "", *, after: str = "", limit: int) -> list[DomainRecord]:
         """Return one page of the hosted domains that contain a text, in the order of their names.
@@ -101,3 +150,12 @@ class DomainTable:
             if each > after and folded in get_searched_text(f"@{each}")
         )
         return [self.get(each) or DomainRecord(each) for each in heapq.nsmallest(limit, names)]
+
+
+# Functions that were released with a list of local domains also accept a table in its place.
+Domains = DomainTable | Iterable[str]
+
+
+def _get_account_domain(name: str) -> str:
+    domain = MailAddress.parse(name).domain
+    return "" if domain == SUBSTITUTE_DOMAIN else domain

@@ -12,6 +12,7 @@ from typing import Final
 
 from cachetools import TTLCache
 
+from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.grants import AccessList
@@ -66,11 +67,21 @@ class SharedAccount:
 class ShareFinder:
     """The state that the sessions of one process have in common when they look for shares."""
 
-    def __init__(self, client: AsyncClient, policy: SharingPolicy | None = None) -> None:
-        self.client, self.policy = client, policy or SharingPolicy()
+    def __init__(
+        self, client: AsyncClient, policy: SharingPolicy | DomainCache | None = None
+    ) -> None:
+        self.client = client
+        self._policy = policy or SharingPolicy()
         # The value is whether the domain has no pointers, as opposed to an unavailable shard.
         self._skipped: TTLCache[str, bool] = TTLCache(_DOMAINS_CACHED_MAX, NO_PUBLIC_SHARES_TTL_S)
         self._outages: TTLCache[str, bool] = TTLCache(_DOMAINS_CACHED_MAX, OUTAGE_TTL_S)
+
+    @property
+    def policy(self) -> SharingPolicy:
+        """The rule for new grants, which can change while the process runs."""
+        if isinstance(self._policy, DomainCache):
+            return SharingPolicy.from_table(self._policy.table)
+        return self._policy
 
     def for_user(self, account_id: str, incarnation: str) -> UserShares:
         """Return the shares of one user, without reading them yet."""

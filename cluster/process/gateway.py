@@ -11,7 +11,6 @@ from zoneinfo import ZoneInfo
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
-from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.frontend import choose_pseudonyms, load_server_tls
@@ -88,8 +87,9 @@ class GatewayProcess:
             pop3=settings.build_pop3_options(),
             name=settings.name,
             domains=settings.domains,
-            share_across_domains=settings.share_across_domains,
-            recipient_delimiter=RecipientDelimiter(settings.recipient_delimiter),
+            share_across_domains=settings.get_sharing_override(),
+            publish_address_settings=settings.publish_address_settings,
+            recipient_delimiter=settings.get_delimiter_override(),
             lmtp=settings.lmtp_address,
             postfix_maps=settings.postfix_maps_address,
             postfix_sasl=settings.postfix_sasl_address,

@@ -10,7 +10,6 @@ from ipaddress import ip_network
 
 from prometheus_client import REGISTRY, CollectorRegistry
 
-from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.client import AsyncClient, Consistency, metrics
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.certs import web_key
@@ -55,9 +54,9 @@ class WebProcess:
             tls=load_server_tls(settings),
             trusted_proxies=[ip_network(each) for each in settings.trusted_proxies],
             domains=settings.domains,
-            share_across_domains=settings.share_across_domains,
+            share_across_domains=settings.get_sharing_override(),
             directory_device_passwords=settings.directory_device_passwords,
-            recipient_delimiter=RecipientDelimiter(settings.recipient_delimiter),
+            recipient_delimiter=settings.get_delimiter_override(),
             logins=build_login_options(settings),
             endpoints=settings.endpoints,
             status=StatusReportCache(

@@ -111,6 +111,7 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
         "name": description.hostname,
         **description.standard_listeners,
         "recipient_delimiter": description.recipient_delimiter,
+        "publish_address_settings": True,
         "smtp_relay": "127.0.0.1:25",
         "log_addresses": True,
     }
@@ -128,7 +129,8 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
             "certificate": "gateway",
             **_build_common(_get_file_stem("gateway", number), GATEWAY_METRICS_PORT + index),
         }
-        yield _render("gateway", number, fixed, defaults, custom, source)
+        new_names = ("publish_address_settings",) if plan.may_have_old_nodes else ()
+        yield _render("gateway", number, fixed, defaults, custom, source, in_environment=new_names)
 
 
 def _render_web(plan: HostPlan, source: Path) -> RenderedProcess:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
@@ -14,8 +15,10 @@ from mailraft.wire import errors
 log = logging.getLogger(__name__)
 
 
-async def provide_account(mail: AsyncClient, account_id: str) -> account_pb2.Account:
-    """Return an account, and create it with the default quota if it does not exist.
+async def provide_account(
+    mail: AsyncClient, account_id: str, table: DomainTable | None = None
+) -> account_pb2.Account:
+    """Return an account, and create it with its domain's default quota if it does not exist.
 
     Raises MailraftError. A failure to create the account is always a temporary error, because the
     user exists and an administrator can remove the cause.
@@ -23,7 +26,8 @@ async def provide_account(mail: AsyncClient, account_id: str) -> account_pb2.Acc
     if account := await read_account(mail, account_id):
         return account
     try:
-        return await write_once(mail.create_account, account_id)
+        quota = await _choose_quota(mail, account_id, table or DomainTable())
+        return await write_once(mail.create_account, account_id, **quota)
     except errors.MailraftError as error:
         # Another gateway may have created it at the same time.
         if account := await read_account(mail, account_id):
@@ -31,3 +35,19 @@ async def provide_account(mail: AsyncClient, account_id: str) -> account_pb2.Acc
         reason = f"the account of a user of a login back end cannot be created: {error.name}"
         log.warning("%s", reason)
         raise BackendUnavailableError(reason) from error
+
+
+async def _choose_quota(mail: AsyncClient, account_id: str, table: DomainTable) -> dict[str, int]:
+    """Return the quota arguments of `create_account`. Without any, the node chooses the quota."""
+    domain = table.get(table.get_home_domain(account_id))
+    if domain is None:
+        return {}
+    defaults = (await mail.cluster_map()).policy
+    max_bytes = domain.default_quota_bytes
+    if max_bytes is None:
+        max_bytes = defaults.default_max_bytes
+    max_messages = domain.default_quota_messages
+    if max_messages is None:
+        max_messages = defaults.default_max_messages
+    max_bytes = min(filter(None, (max_bytes, domain.max_quota_bytes)), default=0)
+    return {"max_bytes": max_bytes, "max_messages": max_messages}

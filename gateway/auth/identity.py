@@ -15,6 +15,8 @@ from typing import Final
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.cache import DomainCache
+from mailraft.accounts.domains.table import SUBSTITUTE_DOMAIN, Domains
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import Authenticator, SecretKind
 from mailraft.gateway.auth.recipients import BackendUser, ExternalRecipients
@@ -25,15 +27,12 @@ from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
 log = logging.getLogger(__name__)
 
-# The account `alice` receives the mail for alice@example.org. If a back end assigns that address to
-# somebody else, the user `alice` gets an account in this domain, which has no mail (RFC 6761).
-SUBSTITUTE_DOMAIN: Final = "login.invalid"
 _REFERRALS_MAX: Final = 3
 
 
 def create_resolver(
     mail: AsyncClient,
-    domains: Sequence[str],
+    domains: DomainCache | Domains,
     recipients: ExternalRecipients,
     delimiter: RecipientDelimiter | None = None,
 ) -> AddressResolver:
@@ -115,7 +114,9 @@ class IdentityResolver:
         address = MailAddress.parse(fold(name))
         if '"' in name:  # Unquoting would give the name of another user.
             return None
-        spellings = self._list_addresses_of(self._addresses.canonicalize(name))
+        spellings = list(self._list_addresses_of(self._addresses.canonicalize(name)))
+        if target := self._addresses.table.get_alias_target(address.domain):
+            spellings.append(address._replace(domain=target))
         for each in dict.fromkeys([address, *spellings]) if address.domain else ():
             # An answer from the cache could name the previous owner of the address.
             users = await self._recipients.look_up(each, cached=False)

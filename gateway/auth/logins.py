@@ -14,6 +14,7 @@ from typing import Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.table import SUBSTITUTE_DOMAIN
 from mailraft.accounts.shares.received import ShareFinder
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.auth.accounts import provide_account
@@ -27,7 +28,7 @@ from mailraft.gateway.auth.authenticator import (
 )
 from mailraft.gateway.auth.calls import BackendCalls
 from mailraft.gateway.auth.groups import GroupSynchronizer
-from mailraft.gateway.auth.identity import SUBSTITUTE_DOMAIN, IdentityResolver
+from mailraft.gateway.auth.identity import IdentityResolver
 from mailraft.gateway.auth.recipients import BackendUser, ExternalRecipients
 from mailraft.gateway.auth.store import STORE, StoreAuthenticator, read_account
 from mailraft.gateway.auth.throttle import LoginThrottle, ThrottledUser, get_network
@@ -152,7 +153,7 @@ class AuthorizationError(AuthenticationError):
 
 
 class AccountDisabledError(AuthenticationError):
-    """The credentials are valid, but the account is disabled.
+    """The credentials are valid, but the account is disabled or its domain is suspended.
 
     This is not a wrong password, so the devices of a disabled user do not get an address banned.
     """
@@ -199,7 +200,11 @@ class LoginManager:
         self._chain = [BackendCalls(each, "login", metrics) for each in backends]
         self._uses_store = any(each.name == STORE for each in backends)
         domains = [*addresses.domains, *options.recipient_domains]
-        recipients = ExternalRecipients(options.external_backends, domains, metrics)
+        recipients = ExternalRecipients(
+            options.external_backends, domains, metrics, get_table=lambda: addresses.table
+        )
+        self._recipients = recipients
+        self._has_external_backends = bool(options.external_backends)
         self._create_identities = partial(IdentityResolver, mail, addresses, recipients)
         self.groups = GroupSynchronizer(
             mail, backends, addresses.domains, self._create_identities, metrics
@@ -220,6 +225,7 @@ class LoginManager:
         """
         progress = _Progress(self._split_master_name(credentials), peer, listener)
         try:
+            await self._addresses.read_table()
             if listener == _DELEGATE_LISTENER:
                 progress.credentials = await self._split_delegate_name(progress.credentials)
             user = await self._authenticate(progress)
@@ -266,11 +272,17 @@ class LoginManager:
             # An unknown name is also throttled, so that a client cannot tell it from an account.
             claimed = _identify(account) if account else self._identify_unknown(credentials.name)
             progress.account_id = account.account_id if account else ""
+        name = credentials.name
+        if credentials.kind is SecretKind.PASSWORD:
+            name = await self.translate_login_name(name, progress.account_id)
         request = AuthenticationRequest(
-            credentials.name, credentials.secret, progress.peer, progress.listener, account
+            name, credentials.secret, progress.peer, progress.listener, account
         )
         backend, accepted = await self._query_backends(request, credentials.kind, claimed)
         progress.backend, progress.user_name = backend.name, accepted.name
+        login_domain = MailAddress.parse(credentials.name or accepted.name).domain
+        if self._addresses.table.is_suspended(login_domain):
+            raise AccountDisabledError
         if account is None or not accepted.incarnation:
             account = await self._provide_account(BackendUser(accepted.name, backend), credentials)
         progress.account_id = account.account_id
@@ -281,23 +293,45 @@ class LoginManager:
         modseq = accepted.modseq or user.modseq
         return user._replace(modseq=modseq, password_name=accepted.password_name)
 
+    async def translate_login_name(self, name: str, account_id: str) -> str:
+        """Return a login name as the external back ends know it, which is without an alias domain.
+
+        `account_id` is the existing account of that name, or empty.
+        """
+        address = MailAddress.parse(name)
+        target = self._addresses.table.get_alias_target(address.domain)
+        if not (target and self._has_external_backends) or fold(account_id) == fold(name):
+            return name
+        # The back end is also asked for the password, which then reports the failure.
+        with suppress(BackendUnavailableError):
+            if await self._recipients.look_up(address):
+                return name
+        return name.removesuffix(address.domain) + target
+
+    async def _open_account(self, account_id: str) -> account_pb2.Account:
+        table = self._addresses.table
+        if table.is_account_suspended(account_id):
+            raise AccountDisabledError
+        return await provide_account(self._client, account_id, table)
+
     async def _provide_account(
         self, user: BackendUser, credentials: LoginCredentials
     ) -> account_pb2.Account:
         """Return the account of a user whom a back end has accepted, and create it if necessary."""
         if credentials.kind is not SecretKind.TOKEN:
             account_id = await self._create_identities().find_account(user, credentials.name)
-            return await provide_account(self._client, account_id)
+            return await self._open_account(account_id)
         account_id = await self._create_identities().find_token_account(user)
         domain = MailAddress.parse(account_id).domain  # A new local account has no domain.
-        if domain in ("", SUBSTITUTE_DOMAIN, *self._recipient_domains):
-            return await provide_account(self._client, account_id)
+        is_served = domain in self._recipient_domains or self._addresses.table.is_hosted(domain)
+        if is_served or domain in ("", SUBSTITUTE_DOMAIN):
+            return await self._open_account(account_id)
         # OpenID providers also issue tokens to guests, who must not be able to relay mail.
         if account := await read_account(self._client, account_id):
             return account
         log.warning(
             "the user of a token has no account, and none is created because the user's domain is "
-            "in neither domains nor login_recipient_domains"
+            "not stored, and in neither domains nor login_recipient_domains"
         )
         raise AuthorizationError
 
@@ -356,7 +390,7 @@ class LoginManager:
             return await self._admit_delegate(user, account_id)
         if not account_id or not is_master:
             raise AuthorizationError
-        account = await provide_account(self._client, account_id)
+        account = await self._open_account(account_id)
         await self.groups.refresh(account.account_id, account.incarnation)
         return self._admit(account)._replace(master=user)
 
@@ -373,7 +407,7 @@ class LoginManager:
 
     def _admit(self, account: account_pb2.Account) -> AuthenticatedUser:
         """Return the identity of an account that a login uses, whichever back end verified it."""
-        if account.disabled:
+        if account.disabled or self._addresses.table.is_account_suspended(account.account_id):
             raise AccountDisabledError
         return AuthenticatedUser(
             account.account_id,

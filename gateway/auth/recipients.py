@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from cachetools import TTLCache
 
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.gateway.auth.authenticator import Authenticator
 from mailraft.gateway.auth.calls import BackendCalls
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -51,7 +52,10 @@ class ExternalRecipients:
         domains: Sequence[str],
         metrics: GatewayMetrics,
         now: Callable[[], float] = time.monotonic,
+        *,
+        get_table: Callable[[], DomainTable] = DomainTable,
     ) -> None:
+        self._get_table = get_table
         # These are the back ends that can be asked about a user who has sent no credentials.
         self.backends = [
             each for each in backends if each.knows_recipients or each.knows_login_names
@@ -67,9 +71,10 @@ class ExternalRecipients:
     def is_served(self, address: MailAddress) -> bool:
         """Return whether the back ends are asked about the address."""
         text = address.to_unquoted()
+        domain = ascii_domain(address.domain)
         return (
             bool(address.local_part)
-            and ascii_domain(address.domain) in self._domains
+            and (domain in self._domains or self._get_table().is_hosted(domain))
             and len(text) <= limits.ALIAS_TARGET_MAX_BYTES
             and not has_control_characters(text)
         )
@@ -94,7 +99,21 @@ class ExternalRecipients:
         if not backend.knows_recipients:
             return ()
         names = await self._call(backend, partial(backend.find_recipients, address))
-        return [BackendUser(each, backend) for each in names]
+        users = [BackendUser(each, backend) for each in names]
+        parsed = MailAddress.parse(address)
+        if parsed.domain in self._domains or not self._get_table().is_hosted(parsed.domain):
+            return users
+        return [each for each in users if await self._confirm_owner(each, parsed)]
+
+    async def _confirm_owner(self, user: BackendUser, address: MailAddress) -> bool:
+        """Return whether a user has an address in a stored domain that no setting names.
+
+        A back end that was configured for other domains may look only at the local part, and would
+        then give a tenant's addresses to its own users.
+        """
+        if MailAddress.parse(fold(user.name)).domain == address.domain:
+            return True
+        return address in (await self.list_addresses(user) or ())
 
     async def find_login_name(self, login_name: str) -> BackendUser | None:
         """Return the user who logs in with this name, or None if no back end reports one."""

@@ -78,7 +78,7 @@ class GatewayMetrics:
         )
         self.quota_checks = create_counter(
             "quota_checks",
-            "Policy requests from Postfix by outcome: ok, full, or unknown (the store failed).",
+            "Policy requests by outcome: ok, full, suspended, or unknown (the store failed).",
             "outcome",
         )
         self.quota_warnings = create_counter(

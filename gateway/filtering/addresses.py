@@ -44,7 +44,7 @@ class RecipientAddresses:
     def __init__(self, resolver: AddressResolver, originals: Mapping[DeliveryTarget, str]) -> None:
         self.delimiter = resolver.delimiter
         self._resolver, self._originals = resolver, originals
-        self._domains = set(map(ascii_domain, resolver.domains))
+        self.table = resolver.table
         self._destinations: dict[str, _Destinations] = {}
         self._owners: dict[str, str] = {}
         self._expanding = asyncio.Lock()  # The members of a list must not expand it concurrently.
@@ -60,7 +60,7 @@ class RecipientAddresses:
         if not original or original == local.original_address:
             return local
         found = await self._find_destinations(original)
-        is_unknown = found == _Destinations() and self._is_local(original, local)
+        is_unknown = found == _Destinations() and self._is_in_own_domain(original, local)
         if is_unknown or local.account.account_id in found.accounts:
             return local._replace(original_address=original)
         return local
@@ -88,9 +88,13 @@ class RecipientAddresses:
         return {address: owner for address, owner in owners.items() if owner}
 
     def _is_local(self, address: str, local: LocalRecipient) -> bool:
+        return self.table.is_hosted(_get_domain(address)) or self._is_in_own_domain(address, local)
+
+    def _is_in_own_domain(self, address: str, local: LocalRecipient) -> bool:
         # The domains of accounts that are named after a full address need not be configured.
         known = {_get_domain(local.original_address), _get_domain(local.final_address)}
-        return _get_domain(address) in self._domains | known
+        domain = _get_domain(address)
+        return domain in known or self.table.is_configured(domain)
 
     async def _find_owner(self, address: str) -> str:
         if address not in self._owners:

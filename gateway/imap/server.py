@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from mailraft.accounts.domains.cache import DomainCache
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.shares.received import ShareFinder
 from mailraft.client import AsyncClient, ObjectType
@@ -41,7 +42,7 @@ class ImapServer:
         lessons: LessonRecorder | None = None,
         sessions: SessionRegistry | None = None,
         watching: AccountWatchRegistry | None = None,
-        sharing: SharingPolicy | None = None,
+        sharing: SharingPolicy | DomainCache | None = None,
     ) -> None:
         metrics = metrics or GatewayMetrics()
         indexes = MailboxIndexCache(settings.cache_bytes)
@@ -56,7 +57,7 @@ class ImapServer:
             HANDLERS,
             spools or SpoolBudget(),
             lessons,
-            ShareFinder(mail, sharing or SharingPolicy()),
+            ShareFinder(mail, sharing),
             WatchPool(mail, ObjectType.MAILBOX, ObjectType.ACCOUNT),
             WatchPool(mail, ObjectType.DOCUMENT),
         )

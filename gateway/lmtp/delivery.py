@@ -217,7 +217,7 @@ class _Delivery:
             raise errors.DeadlineExceededError("the other recipients have taken too long")
         local = self._recipients[account_id]
         if not local.account.incarnation:  # Only a login back end knows this user so far.
-            account = await provide_account(self._client, account_id)
+            account = await provide_account(self._client, account_id, self._addresses.table)
             local = self._recipients[account_id] = local._replace(account=account)
         is_filtered = self._filter is not None and self._filter.applies_to(
             local.account, self._message

@@ -126,10 +126,8 @@ def to_smtp_address(address: str, role: str) -> str:
     An international domain is converted to ASCII, so that only an international local part requires
     SMTPUTF8. Raises NotSentError, which names the `role`, if the text is not a single address.
     """
-    local_part, domain = MailAddress.parse(address)
     try:
-        quoted = MailAddress(local_part, domain if domain.isascii() else ascii_domain(domain))
-        text = quoted.to_quoted()
+        text = MailAddress.parse(address).with_ascii_domain().to_quoted()
     except ValueError as error:
         raise NotSentError(f"the {role} {address[:100]!r} is not valid: {error}") from None
     if len(text.encode()) > ADDRESS_MAX_BYTES:

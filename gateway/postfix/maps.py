@@ -1,5 +1,6 @@
 """Answers Postfix's lookups over its socketmap protocol: socketmap_table(5).
 
+    virtual_mailbox_domains = socketmap:unix:private/mailraft:domains
     virtual_mailbox_maps = socketmap:unix:private/mailraft:mailboxes
     virtual_alias_maps = socketmap:unix:private/mailraft:aliases
     smtpd_sender_login_maps = socketmap:unix:private/mailraft:senders
@@ -19,9 +20,10 @@ from typing import Final
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError, DelegateLookup
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
+from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.gateway.auth.authenticator import BackendUnavailableError
 from mailraft.gateway.common.stream import ConnectionClosedError, ProtocolStream
-from mailraft.wire.addresses import has_control_characters, sasl_username
+from mailraft.wire.addresses import MailAddress, has_control_characters, sasl_username
 from mailraft.wire.errors import MailraftError
 
 REQUEST_MAX_BYTES: Final = 10_000
@@ -31,7 +33,7 @@ _NOT_FOUND: Final = "NOTFOUND "
 
 
 class SocketmapServer:
-    """A socketmap server for the Postfix lookup tables `mailboxes`, `aliases` and `senders`."""
+    """A socketmap server for the lookup tables `mailboxes`, `aliases`, `senders` and `domains`."""
 
     def __init__(
         self, addresses: AddressResolver, list_delegates: DelegateLookup | None = None
@@ -41,6 +43,7 @@ class SocketmapServer:
             "mailboxes": self._look_up_mailbox,
             "aliases": addresses.expand_alias,
             "senders": self._look_up_senders,
+            "domains": self._look_up_domain,
         }
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -59,7 +62,7 @@ class SocketmapServer:
             return _NOT_FOUND
         try:
             values = await self._maps[name](key)
-        except (BackendUnavailableError, UnusableNameError) as error:
+        except (BackendUnavailableError, DomainSuspendedError, UnusableNameError) as error:
             return f"TEMP {error}"
         except MailraftError as error:
             return f"TEMP {error.name}"
@@ -72,12 +75,21 @@ class SocketmapServer:
             return f"TEMP the result exceeds the socketmap limit of {REPLY_MAX_BYTES} bytes"
         return reply
 
+    async def _look_up_domain(self, domain: str) -> Sequence[str]:
+        # A suspended domain stays in the table, or Postfix would relay or bounce its queued mail.
+        table = await self._addresses.read_table()
+        return [domain] if table.is_hosted(domain) else []
+
     async def _look_up_mailbox(self, address: str) -> Sequence[str]:
         return [address] if await self._addresses.is_known(address) else []
 
     async def _look_up_senders(self, address: str) -> Sequence[str]:
         senders = await self._addresses.find_senders(address, self._list_delegates)
-        return [sasl_username(each) for each in senders]
+        table = self._addresses.table
+        # An SMTP session may have logged in before the suspension.
+        if table.is_suspended(MailAddress.parse(address).domain):
+            return []
+        return [sasl_username(each) for each in senders if not table.is_account_suspended(each)]
 
 
 async def _read_netstring(stream: ProtocolStream) -> bytes | None:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
+from mailraft.accounts.domains.suspension import SUSPENDED_REPLY, DomainSuspendedError
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace
 from mailraft.gateway.common.stream import ConnectionClosedError, LineTooLongError, ProtocolStream
@@ -53,7 +54,8 @@ class QuotaPolicyServer:
         is_grace_enabled: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         self._grace, self._is_grace_enabled = grace, is_grace_enabled
-        self._addresses, self._over_quota_action = addresses, over_quota_action
+        self._addresses = addresses
+        self._actions = {"full": over_quota_action, "suspended": SUSPENDED_REPLY}
         self._metrics = metrics or GatewayMetrics()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -64,14 +66,14 @@ class QuotaPolicyServer:
                 while True:
                     outcome = await self._check(await _read_request(stream))
                     self._metrics.quota_checks.labels(outcome).inc()
-                    action = self._over_quota_action if outcome == "full" else _NO_DECISION
+                    action = self._actions.get(outcome, _NO_DECISION)
                     await stream.write(f"action={action}\n\n".encode())
             except _MalformedRequestError as error:
                 # The protocol has no error reply. A server logs a warning and disconnects.
                 log.warning("the policy listener received a malformed request: %s", error)
 
     async def _check(self, request: Mapping[str, str]) -> str:
-        """Return "full", "ok", or "unknown" if the store does not respond."""
+        """Return "full", "suspended", "ok", or "unknown" if the store does not respond."""
         # Postfix names no recipient before RCPT, or after the data of a message that has several.
         address = request.get("recipient")
         if not address or has_control_characters(address):
@@ -83,6 +85,8 @@ class QuotaPolicyServer:
                 is_full = await self._is_full(address, max(size_bytes, _MESSAGE_MIN_BYTES))
         except ExternalTargetError:
             return "ok"
+        except DomainSuspendedError:
+            return "suspended"
         except (MailraftError, TimeoutError) as error:
             log.warning("a quota check for Postfix failed: %s", str(error) or "timed out")
             return "unknown"

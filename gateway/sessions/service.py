@@ -9,6 +9,7 @@ import secrets
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.groups import GroupSynchronizer
 from mailraft.gateway.common.watching import AccountWatchRegistry
@@ -16,7 +17,7 @@ from mailraft.gateway.sessions.channel import RelayChannel
 from mailraft.gateway.sessions.last_login import LastLoginReporter
 from mailraft.gateway.sessions.queries import QueryExecutor
 from mailraft.gateway.sessions.registry import SessionRegistry
-from mailraft.gateway.sessions.revocation import RevocationMonitor
+from mailraft.gateway.sessions.revocation import ACCOUNT_DISABLED, RevocationMonitor
 from mailraft.v1 import session_pb2
 from mailraft.wire import limits
 
@@ -69,6 +70,15 @@ class SessionControl:
                 yield user.account_id, user.incarnation
 
         self._tasks.append(asyncio.create_task(groups.sweep(list_users)))
+
+    def end_suspended_sessions(self, table: DomainTable) -> None:
+        """End the sessions whose user or master user belongs to a suspended domain."""
+        if not table.has_suspensions:
+            return
+        for session in self._registry:
+            logins = filter(None, (session.user, session.user.master))
+            if any(table.is_account_suspended(each.account_id) for each in logins):
+                session.end(ACCOUNT_DISABLED)
 
     async def close(self) -> None:
         """Stop all tasks. Call this after the last connection has ended."""

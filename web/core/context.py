@@ -58,11 +58,13 @@ class WebContext:
         """The caller as mailraft.accounts.administration needs it, to enforce the authority."""
         caller, options = self.caller, self.options
         user = Account(account_id=caller.account_id, incarnation=caller.incarnation)
+        table = self.services.addresses.table
         return AdminContext(
             self.client,
             caller.authority,
-            policy=SharingPolicy(options.domains, options.share_across_domains),
-            delimiter=self.services.addresses.delimiter,
+            policy=SharingPolicy.from_table(table),
+            delimiter=table.delimiter,
+            domain_table=table,
             user=user if caller.account_id else None,
             manages_admins=caller.authority.is_global and not caller.token_id,
             master_users=options.logins.master_users,

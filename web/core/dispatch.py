@@ -136,6 +136,8 @@ async def _run(route: WebRoute | None, context: WebContext) -> web.Response:
         await authenticate_session(context)
     if not route.access.admits(context.caller):
         return _refuse(route, context)
+    if context.caller.name:  # The public pages do not depend on the store.
+        await context.services.addresses.read_table()
     _parse_fields(context)
     if route.access.uses_cookies and route.method != "GET":
         _check_csrf(context)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from mailraft.accounts.domains.cache import DomainCache
+from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.client import AsyncClient, errors
 from mailraft.gateway.auth.authenticator import (
     Accepted,
@@ -37,10 +39,14 @@ class WebLogins:
         logins = replace(options.logins, master_users=(), accepts_device_passwords=False)
         unexported = GatewayMetrics()
         domains = [*options.domains, *logins.recipient_domains]
-        recipients = ExternalRecipients(logins.external_backends, domains, unexported)
-        self.addresses = create_resolver(
-            client, options.domains, recipients, options.recipient_delimiter
+        overrides = AddressOverrides(
+            options.domains, options.recipient_delimiter, options.share_across_domains
         )
+        self.domains = DomainCache(client, overrides)
+        recipients = ExternalRecipients(
+            logins.external_backends, domains, unexported, get_table=lambda: self.domains.table
+        )
+        self.addresses = create_resolver(client, self.domains, recipients)
         self._manager = LoginManager(client, self.addresses, self.record, options=logins)
         self._external = [
             BackendCalls(each, "login", unexported)
@@ -58,7 +64,10 @@ class WebLogins:
         self._mail_log.record_login(attempt)
 
     async def is_revoked(self, login: SessionLogin) -> bool:
-        """Return whether the account was deleted or disabled, or its stored password changed."""
+        """Return whether the account was deleted, disabled or suspended, or has a new password."""
+        table = await self.domains.read()
+        if table.is_account_suspended(login.account_id):
+            return True
         view = self._client.for_incarnation(login.account_id, login.incarnation)
         try:
             state = await view.get_login_state(login.account_id)
@@ -75,7 +84,8 @@ class WebLogins:
         """
         if not login.external_password:
             return False
-        request = AuthenticationRequest(login.login_name, login.external_password, peer, PROTOCOL)
+        name = await self._manager.translate_login_name(login.login_name, login.account_id)
+        request = AuthenticationRequest(name, login.external_password, peer, PROTOCOL)
         outage: BackendUnavailableError | None = None
         for calls in self._external:
             try:

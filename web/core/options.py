@@ -33,7 +33,7 @@ class WebOptions:
     tls: ServerTls | None = None
     trusted_proxies: Sequence[IPv4Network | IPv6Network] = ()
     domains: Sequence[str] = ()
-    share_across_domains: bool = False
+    share_across_domains: bool | None = None
     directory_device_passwords: bool = False
     recipient_delimiter: RecipientDelimiter | None = None
     logins: LoginOptions = field(default_factory=LoginOptions)

@@ -14,6 +14,7 @@ from mailraft.wire.name_search import WEB_ACCOUNT
 
 _WEB_PREFIX: Final = "web/"
 _DOMAINS_PREFIX: Final = "domains/"
+_GATEWAY_SETTINGS: Final = f"{_DOMAINS_PREFIX}gateway-settings"
 _QUEUE_PREFIX: Final = "queue/"
 _WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/", "sieve/out-of-office/")
 _WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/")
@@ -58,7 +59,9 @@ def check_gateway_request(request: Any) -> None:
         raise errors.MethodNotAllowedError(
             f"the role gateway may not change the documents in {_WEB_PREFIX}"
         )
-    changes_domain = any(each.name.startswith(_DOMAINS_PREFIX) for each in changes)
+    changes_domain = any(
+        each.name.startswith(_DOMAINS_PREFIX) and each.name != _GATEWAY_SETTINGS for each in changes
+    )
     if changes_domain and request.account_id == WEB_ACCOUNT:
         raise errors.MethodNotAllowedError("the role gateway may not change domains")
 

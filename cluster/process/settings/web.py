@@ -73,8 +73,6 @@ class WebSettings(LoginBackendSettings, MailLogSettings, TlsSettings, FrontendSe
     """The servers that mail clients are told to use, as `{ protocol = "imap", host =
     "mail.example.org", port = 993, tls = "tls" }`.
     """
-    share_across_domains: bool = False
-    """Whether mailboxes may be shared with other domains. Use the same value as the gateways."""
     directory_device_passwords: bool = False
     """Whether users of LDAP or the hook may create device passwords for themselves.
 

@@ -45,8 +45,6 @@ class ImapServerSettings(TlsSettings):
     default_mailboxes: bool = _DEFAULTS.default_mailboxes
     """Create and subscribe Sent, Drafts, Trash, Junk and Archive at an account's first IMAP
     login, or before that if a Sieve script or an address extension applies to a delivery."""
-    share_across_domains: bool = False
-    """Whether users may share their mailboxes with the users and groups of other domains."""
 
     @model_validator(mode="after")
     def _imap_passwords_need_tls(self) -> Self:

@@ -72,6 +72,12 @@ class PostfixSettings(AddressSettings):
     """
     quota_warning_percentages: list[Annotated[int, Field(ge=10, le=99)]] = Field(default=[80, 95])
     """Percentages of the quota at which a user receives a warning; disabled if empty."""
+    publish_address_settings: bool = False
+    """Whether the gateway stores its address settings in the cluster when it starts.
+
+    Commands then use its `domains`, `recipient_delimiter` and `share_across_domains` without any
+    option. Other gateways and web processes are not affected.
+    """
 
     def list_postfix_warnings(self) -> list[str]:
         """Return warnings about settings that are unsafe unless the network is protected."""
