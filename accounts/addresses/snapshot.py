@@ -10,6 +10,7 @@ from typing import Final
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
 from mailraft.accounts.addresses.name_index import NameIndex
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.table import Domains
 from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.wire.addresses import fold
@@ -27,7 +28,7 @@ class DirectorySnapshot(AddressDirectory):
         self,
         mail: AsyncClient,
         entries: Iterable[DirectoryEntry],
-        domains: Sequence[str],
+        domains: Domains,
         *,
         is_partial: bool = False,
     ) -> None:
@@ -95,7 +96,7 @@ class SnapshotResolver(AddressResolver):
         self,
         mail: AsyncClient,
         entries: Iterable[DirectoryEntry],
-        domains: Sequence[str],
+        domains: Domains,
         *,
         is_partial: bool = False,
     ) -> None:

@@ -99,7 +99,7 @@ class AdminContext:
 
     def create_resolver(self) -> AddressResolver:
         """Return a resolver that interprets addresses as the gateways do."""
-        return AddressResolver(self.client, self.policy.domains, delimiter=self.delimiter)
+        return AddressResolver(self.client, self.policy.get_table(), delimiter=self.delimiter)
 
     def can_see(self, name: str) -> bool:
         """Return whether the caller may know about an account or alias with this name."""

@@ -46,7 +46,8 @@ def postfix_settings(
         # Otherwise a dot after a bare line feed ends a message, which allows SMTP smuggling.
         "smtpd_forbid_bare_newline": "normalize",
         **{name: str(value) for name, value in POSTFIX_LIMITS.items()},
-        "virtual_mailbox_domains": ", ".join(domains),
+        # The installer removes the domains that are named here from mydestination.
+        "virtual_mailbox_domains": ", ".join([*domains, f"socketmap:inet:{maps}:domains"]),
         "virtual_alias_domains": "",
         "virtual_transport": f"lmtp:inet:{lmtp}",
         "lmtp_send_xforward_command": "yes",

@@ -25,6 +25,7 @@ from mailraft.cluster.setup.installer.paths import (
     WEB_SETTINGS_DIRECTORY,
 )
 from mailraft.cluster.setup.membership import choose_peer_ports
+from mailraft.wire import feature_levels
 
 TLS_CERTIFICATE, TLS_KEY = "tls/fullchain.pem", "tls/privkey.pem"
 ROUTER_METRICS_PORT, NODE_METRICS_PORT, GATEWAY_METRICS_PORT = 7500, 7501, 7511
@@ -111,10 +112,12 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
         "name": description.hostname,
         **description.standard_listeners,
         "recipient_delimiter": description.recipient_delimiter,
-        "publish_address_settings": True,
         "smtp_relay": "127.0.0.1:25",
         "log_addresses": True,
     }
+    # Before the upgrade is final, a host may return to a release that rejects this setting.
+    if plan.cluster_map.feature_level >= feature_levels.DOMAINS:
+        defaults["publish_address_settings"] = True
     custom = merge(description.gateway, plan.host.gateway)
     for index in range(count):
         number = index + 1 if index else 0
@@ -129,8 +132,7 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
             "certificate": "gateway",
             **_build_common(_get_file_stem("gateway", number), GATEWAY_METRICS_PORT + index),
         }
-        new_names = ("publish_address_settings",) if plan.may_have_old_nodes else ()
-        yield _render("gateway", number, fixed, defaults, custom, source, in_environment=new_names)
+        yield _render("gateway", number, fixed, defaults, custom, source)
 
 
 def _render_web(plan: HostPlan, source: Path) -> RenderedProcess:

@@ -148,7 +148,8 @@ class Evaluation:
         return await scheduler.run_in_worker(self._account.account_id, lambda _: work())
 
     def _run_once(self, message: Message, clock: Clock) -> Result:
-        options, local = self._resources.options, self._recipient.local
+        options = self.options
+        local = self._recipient.local
         own = () if self.user_script is None else (self.user_script,)
         self._used_bytes = {script.name: script.size_bytes for script in own}
         context = Context(
