@@ -15,7 +15,6 @@ from mailraft.accounts.administration.errors import (
     InvalidValueError,
     NameInUseError,
     NotPermittedError,
-    attribute_errors,
 )
 from mailraft.accounts.administration.names import check_search_text
 from mailraft.accounts.administration.shares import build_policy
@@ -93,6 +92,8 @@ async def list_groups(
 
 async def get_group(context: AdminContext, name: str) -> Account:
     """Return a group. Raises the same NotFoundError for a missing one and for a foreign one."""
+    if context.is_operator:
+        return await groups.get_group(context.client, name)
     name = name.removeprefix(names.COMMAND_GROUP_PREFIX)
     if is_storable(name, limits.ACCOUNT_ID_MAX_BYTES) and context.authority.covers(name):
         group = await read_group(context.client, name)
@@ -124,7 +125,7 @@ async def create_group(
 ) -> GroupChange:
     """Create a group. The login back ends decide who is in an external one."""
     name = name.removeprefix(names.COMMAND_GROUP_PREFIX)
-    if not is_storable(name, limits.ACCOUNT_ID_MAX_BYTES):
+    if not (context.is_operator or is_storable(name, limits.ACCOUNT_ID_MAX_BYTES)):
         raise InvalidValueError(f"{name!r} is not a valid group name", "name")
     if not context.authority.covers(name):
         domains = ", ".join(f"@{each}" for each in context.authority.domains or ()) or "none"
@@ -136,11 +137,13 @@ async def create_group(
         groups.create_group, context.client, name, policy=build_policy(context), external=external
     )
     try:
-        with attribute_errors("name"):
+        with context.attribute_errors("name"):
             await create((), dry_run=True)
-        with attribute_errors("members"), use_delimiter(context.delimiter):
+        with context.attribute_errors("members"), use_delimiter(context.delimiter):
             return GroupChange(*await create(members, dry_run=dry_run))
     except errors.AccountExistsError:
+        if context.is_operator:
+            raise
         raise NameInUseError(f"the group {name} already exists", "name") from None
 
 
@@ -150,7 +153,7 @@ async def add_members(
     """Add users to a local group. Users who are already members remain so."""
     group = await get_group(context, name)
     await _check_owners(context, group)
-    with attribute_errors("members"), use_delimiter(context.delimiter):
+    with context.attribute_errors("members"), use_delimiter(context.delimiter):
         added = await groups.add_members(
             context.client, group, members, build_policy(context), dry_run=dry_run
         )
@@ -162,7 +165,7 @@ async def remove_members(
 ) -> GroupChange:
     """Remove users from a group. The result names those who were members."""
     group = await get_group(context, name)
-    with attribute_errors("members"), use_delimiter(context.delimiter):
+    with context.attribute_errors("members"), use_delimiter(context.delimiter):
         if not context.authority.is_global:
             for each in members:
                 await _check_visible(context, group, each)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.lookup import LocalDomainsOption
 from mailraft.cluster.cli.mail.sharing_options import (
     AcrossDomainsOption,
@@ -49,11 +50,12 @@ async def create(
 
     Example: mailraft group create sales@example.org --member alice --member bob
     """
-    from mailraft.accounts.shares import groups
+    from mailraft.accounts.administration import groups
 
     policy = await load_policy(session, domains, across_domains=across_domains)
+    context = await load_admin_context(session, policy)
     group, added = await groups.create_group(
-        session.client, name, members or (), policy, external=external, dry_run=dry_run
+        context, name, members or (), external=external, dry_run=dry_run
     )
     _print_change(session, "created", group, added, dry_run=dry_run)
 
@@ -72,11 +74,11 @@ async def add(
 
     Example: mailraft group add sales@example.org carol
     """
-    from mailraft.accounts.shares import groups
+    from mailraft.accounts.administration import groups
 
-    group = await groups.get_group(session.client, name)
     policy = await load_policy(session, domains, across_domains=across_domains)
-    added = await groups.add_members(session.client, group, members, policy, dry_run=dry_run)
+    context = await load_admin_context(session, policy)
+    group, added = await groups.add_members(context, name, members, dry_run=dry_run)
     _print_change(session, "added to", group, added, dry_run=dry_run)
 
 
@@ -96,11 +98,11 @@ async def remove(
 
     Example: mailraft group remove sales@example.org bob
     """
-    from mailraft.accounts.shares import groups
+    from mailraft.accounts.administration import groups
 
-    group = await groups.get_group(session.client, name)
     policy = await load_policy(session, domains, across_domains=True)
-    removed = await groups.remove_members(session.client, group, members, policy, dry_run=dry_run)
+    context = await load_admin_context(session, policy)
+    group, removed = await groups.remove_members(context, name, members, dry_run=dry_run)
     _print_change(session, "removed from", group, removed, dry_run=dry_run)
 
 
@@ -141,13 +143,16 @@ async def delete(
 
     Example: mailraft group delete sales@example.org
     """
-    from mailraft.accounts.shares import groups
+    from mailraft.accounts.administration import groups
 
-    group = await groups.get_group(session.client, name)
-    members = await _list_members(session, group)
+    context = await load_admin_context(session)
+    group, members = await groups.delete_group(context, name, dry_run=True)
     session.confirm(f"Delete the group {name} with {len(members)} members?", yes=yes or dry_run)
     if not dry_run:
-        await groups.delete_group(session.client, group)
+        # The confirmation does not cover a later group with the same name.
+        await groups.delete_group(
+            context.for_incarnation(group.account_id, group.incarnation), name
+        )
     _print_change(session, "deleted", group, members, dry_run=dry_run)
 
 
