@@ -59,12 +59,13 @@ async def list_accounts(
     domain: str | None = None,
     after: str = "",
     limit: int = 50,
+    usage: search.UsageSelection = search.ANY_USAGE,
 ) -> search.NamePage[Account]:
     """Return one page of the caller's accounts that match a search text."""
     check_search_text(text)
     domains = context.select_domains(domain)
     return await search.search_accounts(
-        context.client, text, domains=domains, kinds=kinds, after=after, limit=limit
+        context.client, text, domains=domains, kinds=kinds, after=after, limit=limit, usage=usage
     )
 
 

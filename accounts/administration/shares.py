@@ -1,4 +1,4 @@
-"""Lists, grants and revokes the rights in the accounts of a caller's domains."""
+"""Lists, grants and revokes the rights in the caller's own account and in managed ones."""
 
 from __future__ import annotations
 
@@ -9,16 +9,21 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from mailraft.accounts.addresses.delimiter import use_delimiter
-from mailraft.accounts.administration.authority import NO_AUTHORITY, AdminAuthority
+from mailraft.accounts.administration.authority import (
+    GLOBAL_AUTHORITY,
+    NO_AUTHORITY,
+    AdminAuthority,
+)
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.errors import (
     InvalidValueError,
     NameInUseError,
+    NotPermittedError,
     StateConflictError,
     attribute_errors,
 )
 from mailraft.accounts.administration.locks import hold_locks
-from mailraft.accounts.shares import grants, names, teams
+from mailraft.accounts.shares import grants, names, reports, teams
 from mailraft.accounts.shares.grantees import filter_current
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import Consistency, errors
@@ -62,10 +67,15 @@ class _AuthorityPolicy(SharingPolicy):
         )
 
 
-def build_policy(context: AdminContext) -> SharingPolicy:
-    """Return the gateways' sharing policy, narrowed to the grantees that the caller manages."""
+def build_policy(context: AdminContext, owner_id: str = "") -> SharingPolicy:
+    """Return the gateways' sharing policy, narrowed to the grantees that the caller manages.
+
+    In the caller's own account, the same grantees are allowed as over IMAP.
+    """
+    is_own = context.user is not None and owner_id == context.user.account_id
+    authority = GLOBAL_AUTHORITY if is_own else context.authority
     policy = context.policy
-    return _AuthorityPolicy(policy.domains, policy.allow_other_domains, context.authority)
+    return _AuthorityPolicy(policy.domains, policy.allow_other_domains, authority)
 
 
 async def list_shares(context: AdminContext, owner_id: str) -> list[AccountShare]:
@@ -110,7 +120,9 @@ async def grant(
     letters = _parse_rights(rights, send_as)
     async with _open_access_list(context, owner_id, "grantee") as (owner, acl):
         mailbox_id = "" if mailbox is None else await _find_mailbox_id(context, owner, mailbox)
-        policy = build_policy(context)
+        if send_as:
+            _check_send_as(context, owner.account_id)
+        policy = build_policy(context, owner.account_id)
         found = await grants.resolve_grantee(context.client, grantee, owner.account_id, policy)
         mailbox_ids = await acl.list_subtree(mailbox_id) if subfolders else [mailbox_id]
         share_ids = {_compute_id(owner, each, found) for each in mailbox_ids}
@@ -142,6 +154,8 @@ async def update_share(
     async with _open_access_list(context, owner_id, "rights") as (_, acl):
         share = await get_share(context, owner_id, share_id)
         check_etag(share.etag, etag)
+        if send_as and not share.send_as:
+            _check_send_as(context, owner_id)
         send_as = share.send_as if send_as is None else send_as
         letters = _parse_rights(share.rights if rights is None else rights, send_as)
         if subfolders:
@@ -169,6 +183,32 @@ async def revoke(
             await acl.change(share.mailbox_id, share.grantee, "")
 
 
+async def describe_remaining(
+    context: AdminContext, owner_id: str, revoked: AccountShare
+) -> list[str]:
+    """Return a warning for each way in which the grantee of a revoked share still has rights."""
+    remaining = [each.grantee for each in await list_shares(context, owner_id)]
+    policy = build_policy(context, owner_id)
+    warnings = await reports.describe_other_access(
+        context.client, owner_id, revoked.mailbox_id, revoked.grantee, policy
+    )
+    if revoked.grantee in remaining:
+        warnings.append(f"{revoked.grantee} still has other shares in this account")
+    return warnings
+
+
+async def hand_over(
+    context: AdminContext, owner_id: str, colleague: str, *, send_as: bool = False
+) -> AccountShare:
+    """Give a user or a group all rights in a managed account, which may be disabled."""
+    await context.find_changeable_account(owner_id)
+    if colleague.lower() == names.ANYONE:
+        raise InvalidValueError("a mailbox can be handed only to a user or a group", "grantee")
+    async with _open_access_list(context, owner_id, "grantee") as (owner, acl):
+        found = await acl.change("", colleague, grants.RIGHTS_BY_LEVEL["full"], send_as=send_as)
+        return await get_share(context, owner_id, _compute_id(owner, "", found))
+
+
 async def add_member(context: AdminContext, team_id: str, member: str) -> None:
     """Give a user or a group all rights in a team mailbox, including send-as."""
     async with _open_access_list(context, team_id, "members") as (team, _):
@@ -189,7 +229,8 @@ async def remove_member(context: AdminContext, team_id: str, member: str) -> Non
 async def _open_access_list(
     context: AdminContext, owner_id: str, field: str
 ) -> AsyncIterator[tuple[Account, grants.AccessList]]:
-    owner, policy = await context.find_changeable_account(owner_id), build_policy(context)
+    owner = await context.find_changeable_account(owner_id, allow_own=True)
+    policy = build_policy(context, owner.account_id)
     acl = grants.AccessList(context.client, owner.account_id, owner.incarnation, policy)
     async with hold_locks(context, fold(owner.account_id)):
         with attribute_errors(field), use_delimiter(context.delimiter):
@@ -224,6 +265,12 @@ async def _find_mailbox_id(context: AdminContext, owner: Account, path: str) -> 
     except (errors.MailboxNotFoundError, errors.BadFieldError):
         pass  # The original message can name other mailboxes of the user.
     raise InvalidValueError(f"the account has no mailbox {path!r}", "mailbox")
+
+
+def _check_send_as(context: AdminContext, owner_id: str) -> None:
+    # The grantee could also send as the aliases that an admin has given to the owner.
+    if not context.can_see(owner_id):
+        raise NotPermittedError("only an admin can let others send from your address", "send_as")
 
 
 def _parse_rights(rights: str, send_as: bool) -> str:

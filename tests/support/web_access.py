@@ -23,6 +23,7 @@ OWN_ADMINS, OWN_TOKENS = ADMINS - FOREIGNERS, TOKENS - FOREIGNERS
 RECOVERY_CODE, COLLEAGUE = "aaaa-bbbb-cccc", "colleague@example.org"
 _NEW = "another long password"
 _TARGETS = ["somebody@example.com"]
+_SHARE = {"mailbox": "INBOX", "grantee": "{grantee}", "rights": "read"}
 _ACCOUNT, _NAME = "/api/v1/accounts/{account}", "name={account}"
 
 
@@ -79,6 +80,10 @@ CASES = {
     "POST /account/devices": AccessCase(USERS, _NAME, {"current_password": PASSWORD, "name": "a"}),
     "POST /account/devices/revoke": AccessCase(USERS, "name={device}"),
     "POST /account/forwarding": AccessCase(USERS, _NAME, {"targets": _TARGETS[0]}),
+    "POST /account/shares": AccessCase(USERS, _NAME, _SHARE),
+    "GET /account/shares/edit": AccessCase(USERS, _NAME + "&id={own_share}"),
+    "POST /account/shares/edit": AccessCase(USERS, _NAME + "&id={share}", {"rights": "write"}),
+    "POST /account/shares/revoke": AccessCase(USERS, _NAME + "&id={share}"),
     "POST /account/emptying": AccessCase(USERS, _NAME, {"trash": "86400000"}, "{mailbox}"),
     "POST /account/deleted/messages": AccessCase(USERS, _NAME, {"message-{deleted_mail}": "on"}),
     "POST /account/deleted/folder": AccessCase(USERS, _NAME, {"id": "{deleted_mailbox}"}),
@@ -92,6 +97,11 @@ CASES = {
     "POST /admin/accounts/new": _manage("", id="{new}"),
     "POST /admin/teams/new": _manage("", id="{new}", members=COLLEAGUE),
     "POST /admin/accounts/forwarding": _manage(_NAME, targets=_TARGETS[0]),
+    "GET /admin/accounts/shares": _manage(_NAME, "{share}"),
+    "POST /admin/accounts/shares": _manage(_NAME, **_SHARE),
+    "GET /admin/accounts/shares/edit": _manage(_NAME + "&id={share}"),
+    "POST /admin/accounts/shares/edit": _manage(_NAME + "&id={share}", rights="write"),
+    "POST /admin/accounts/shares/revoke": _manage(_NAME + "&id={share}"),
     "POST /admin/accounts/quota": _manage(_NAME, max_bytes="1G"),
     "POST /admin/accounts/password": _manage(_NAME),
     "POST /admin/accounts/revoke": _manage(_NAME + "&device={device}"),

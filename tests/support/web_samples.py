@@ -38,9 +38,17 @@ ADMIN_PAGES = (
     "/admin/queue",
     *(
         f"/admin/{each}{end}"
-        for each in ("accounts", "aliases", "teams", "admins")
+        for each in ("accounts", "aliases", "teams", "groups", "admins")
         for end in ("", "/new")
     ),
+)
+# Each of these pages shows one object, so the browser tests reach them by their links.
+DETAIL_PAGES = (
+    "/admin/admins/edit",
+    "/admin/groups/edit",
+    "/account/shares/edit",
+    "/admin/accounts/shares",
+    "/admin/accounts/shares/edit",
 )
 ODD_USER_PAGES = ("/account/overview", "/account/shares", "/account/deleted", "/account/devices")
 ODD_ADMIN_PAGES = (

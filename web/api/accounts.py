@@ -29,13 +29,15 @@ async def list_accounts(
 
     A token with domains sees only the accounts of those domains.
     """
+    usage = search.UsageSelection(query.sort, query.min_used_percent)
     page = await accounts.list_accounts(
         call.admin,
         query.search,
         kinds=_KINDS[query.kind],
         domain=query.domain,
-        after=decode_cursor(query.cursor),
+        after=decode_cursor(query.cursor, has_value=usage != search.ANY_USAGE),
         limit=query.limit,
+        usage=usage,
     )
     items, cursor = [*map(_describe, page.items)], encode_cursor(page.next_after)
     return ApiResult(resources.AccountPageResource(items=items, next_cursor=cursor))

@@ -19,11 +19,17 @@ def encode_cursor(key: str) -> str | None:
     return base64.urlsafe_b64encode(key.encode()).decode().rstrip("=") or None
 
 
-def decode_cursor(cursor: str) -> str:
-    """Return the key of a cursor. Raises InvalidValueError."""
+def decode_cursor(cursor: str, *, has_value: bool = False) -> str:
+    """Return the key of a cursor, which is `VALUE:NAME` with `has_value`, and else a name.
+
+    Raises InvalidValueError.
+    """
     with suppress(ValueError):
         key = base64.urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4))
-        if len(key) <= limits.ACCOUNT_ID_MAX_BYTES:
+        name = key
+        if has_value and key:
+            _, name = key.split(b":", 1)
+        if len(name) <= limits.ACCOUNT_ID_MAX_BYTES:
             return key.decode()
     raise InvalidValueError("the cursor must be the next_cursor of a page", "cursor")
 

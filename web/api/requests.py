@@ -10,6 +10,7 @@ from mailraft.accounts.administration import forwarding
 from mailraft.accounts.administration.accounts import NEW_MEMBERS_MAX
 from mailraft.accounts.administration.passwords import PASSWORD_MIN_LENGTH
 from mailraft.accounts.administration.quotas import QUOTA_MAX
+from mailraft.accounts.search import AccountOrder
 from mailraft.wire import limits
 
 PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX = 50, 200
@@ -67,6 +68,10 @@ class AccountQuery(NameQuery):
 
     kind: AccountKind | None = None
     """Return only the accounts of users, or only team mailboxes."""
+    sort: AccountOrder = "name"
+    """`size` puts the largest accounts first, and `fullness` those that are nearest to a quota."""
+    min_used_percent: Annotated[int, Field(ge=0, le=100), BeforeValidator(_parse_digits)] = 0
+    """Return only accounts that use at least this percentage of one of their quotas."""
 
 
 class QuotaUpdate(RequestModel):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from aiohttp import web
@@ -10,6 +11,7 @@ from mailraft.accounts import search
 from mailraft.accounts.administration import accounts, passwords
 from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.web.core.context import WebContext
+from mailraft.web.core.errors import WebError
 from mailraft.web.core.routes import RouteAccess, WebRoutes
 from mailraft.web.pages.formats import (
     build_url,
@@ -28,6 +30,11 @@ from mailraft.web.pages.forms import (
 )
 
 ROUTES: Final = WebRoutes()
+_ORDERS: Final[dict[str, search.AccountOrder]] = {
+    "": "name",
+    "size": "size",
+    "fullness": "fullness",
+}
 
 
 @ROUTES.get("/admin/accounts", RouteAccess.DOMAIN_ADMIN)
@@ -35,15 +42,22 @@ ROUTES: Final = WebRoutes()
 async def list_accounts(context: WebContext) -> web.Response:
     is_team = context.request.path == "/admin/teams"
     text, cursor = get_search(context), context.query.get("cursor", "")
+    selection = {each: context.query.get(each, "") for each in ("sort", "used")}
     page = await accounts.list_accounts(
         context.administration,
         text,
         kinds=[search.TEAM if is_team else search.USER],
         after=cursor,
         limit=PAGE_ROWS,
+        usage=_parse_usage(**selection),
     )
     return context.render(
-        "admin/accounts.html", page=page, search=text, cursor=cursor, is_team=is_team
+        "admin/accounts.html",
+        page=page,
+        search=text,
+        cursor=cursor,
+        is_team=is_team,
+        selection=selection,
     )
 
 
@@ -86,3 +100,9 @@ async def create_team(context: WebContext) -> web.Response:
     )
     notice = format_notice(f"The team mailbox {team.account_id} has been created.", warnings)
     return context.redirect(build_url("/admin/accounts/edit", name=team.account_id), notice)
+
+
+def _parse_usage(sort: str, used: str) -> search.UsageSelection:
+    if sort not in _ORDERS or not re.fullmatch("[0-9]{0,3}", used):
+        raise WebError(400, "The list has no such order or filter.")
+    return search.UsageSelection(_ORDERS[sort], int(used or 0))

@@ -92,9 +92,14 @@ def format_notice(confirmation: str, warnings: Sequence[str]) -> str:
     return " ".join([confirmation, *map(format_sentence, warnings[:2])])
 
 
+def format_rights(rights: str) -> str:
+    """Describe the letters of RFC 4314 in words."""
+    return _ACCESS_LEVELS.get(frozenset(rights), f"Custom rights ({rights})")
+
+
 def format_access(grant: GrantDescription) -> str:
     """Describe the rights of a grant in words."""
-    level = _ACCESS_LEVELS.get(frozenset(grant.rights), f"Custom rights ({grant.rights})")
+    level = format_rights(grant.rights)
     return f"{level}, can send from the address" if grant.send_as else level
 
 

@@ -1,4 +1,4 @@
-"""The pages on which users see their usage, their shares and the settings for a mail client."""
+"""The pages on which users see their usage and the settings for a mail client."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from typing import Final
 
 from aiohttp import web
 
-from mailraft.accounts.administration import shares
-from mailraft.accounts.shares import reports
 from mailraft.client import Consistency
 from mailraft.client.paths import build_paths
 from mailraft.web.core.context import WebContext
@@ -17,7 +15,6 @@ from mailraft.web.endpoints import MailProtocol
 
 ROUTES: Final = WebRoutes()
 LISTED_MAILBOXES_MAX: Final = 5
-LISTED_SHARES_MAX: Final = 500
 _PROTOCOLS: Final = (
     MailProtocol.IMAP,
     MailProtocol.SUBMISSION,
@@ -46,17 +43,6 @@ async def show_overview(context: WebContext) -> web.Response:
     largest = heapq.nlargest(LISTED_MAILBOXES_MAX, mailboxes, key=lambda each: each.size_bytes)
     folders = [(paths[each.id], each) for each in largest if each.total_messages]
     return context.render("account/overview.html", account=account, folders=folders)
-
-
-@ROUTES.get("/account/shares", RouteAccess.USER)
-async def show_shares(context: WebContext) -> web.Response:
-    account = await context.client.get_account(context.caller.account_id)
-    return context.render(
-        "account/shares.html",
-        given=await shares.list_shares(context.administration, account.account_id),
-        received=await reports.list_received(context.client, account),
-        limit=LISTED_SHARES_MAX,
-    )
 
 
 @ROUTES.get("/account/client", RouteAccess.USER)

@@ -15,6 +15,7 @@ from mailraft.web.pages import (
     passwords,
     problems,
     queue,
+    shares,
     status,
 )
 
@@ -30,6 +31,7 @@ ROUTES = WebRoutes(
     overview.ROUTES,
     passwords.ROUTES,
     queue.ROUTES,
+    shares.ROUTES,
     status.ROUTES,
 )
 ROUTES.filters |= formats.FILTERS | {"problem": problems.format_problem}

@@ -14,6 +14,7 @@ from mailraft.accounts.administration import groups, locks, shares
 from mailraft.accounts.administration.accounts import create_team
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
 from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.shares.records import locate_pointer
 from mailraft.client import AsyncClient
 from mailraft.passwords import hashes
 from mailraft.v1 import common_pb2, document_pb2
@@ -127,9 +128,12 @@ class AccessTable:
             case "queued_mail":
                 await add_queued_mail(store, account)
                 name = "1"
-            case "share":
+            case "grantee":
+                name = (await self.add_account()).account_id
+            case "share" | "own_share":
+                grantee = await self.add_object("grantee", account)
                 context = AdminContext(store, GLOBAL_AUTHORITY)
-                name = (await shares.grant(context, account, COLLEAGUE, "read")).id
+                name = (await shares.grant(context, account, grantee, "read")).id
             case "secret":
                 name = (await create_login_link(store, WEB_KEY, "")).rpartition("/")[2]
         return name
@@ -224,6 +228,10 @@ async def check_forbidden_changes(table, route, objects):
 
 async def read(table, route, kind, objects):
     """Check that a read succeeds, writes nothing, and shows only what the caller may see."""
+    if "own_share" in objects:
+        assert (await table.send(route, kind, objects)).status == 404, kind
+        caller, _ = await table.get_caller(kind)
+        objects = objects | {"own_share": await table.add_object("share", caller)}
     reply = await table.send(route, kind, objects)
     assert reply.status == (303 if route.path == "/" else 200), (kind, reply.text)
     assert not reply.location.startswith("/login"), kind
@@ -233,6 +241,12 @@ async def read(table, route, kind, objects):
     elif "search" in objects:
         assert objects["account"] in reply.text, kind
     return reply
+
+
+def is_pointer(request, owner):
+    """Return whether a write only tells a grantee that an owner may share something with it."""
+    is_document = isinstance(request, document_pb2.WriteDocumentsRequest)
+    return is_document and [each.name for each in request.changes] == [locate_pointer(owner)]
 
 
 async def change(table, route, kind):
@@ -259,7 +273,7 @@ async def change(table, route, kind):
         author = affected
     records = [(e.method, e.caller, e.account, e.denial_reason) for e in table.site.audit]
     assert records == [(route.name, author, affected, "")], kind
-    written = {each.account_id for each in table.writes}
+    written = {each.account_id for each in table.writes if not is_pointer(each, affected)}
     assert written == {affected} if is_personal else affected in written, kind
     if not is_login and route.path != "/second-factor":
         assert author in {each.write_options.actor for each in table.writes}, kind
