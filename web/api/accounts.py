@@ -10,6 +10,7 @@ from mailraft.accounts.administration import (
     forwarding,
 )
 from mailraft.accounts.administration.errors import InvalidValueError
+from mailraft.accounts.administration.mailbox_setup import MailboxSetup
 from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.v1.account_pb2 import Account
@@ -52,17 +53,22 @@ async def create_account(
     The account receives mail at once. The members of a team are changed through its shares.
     """
     quota = _parse_quota(body.quota)
+    setup = MailboxSetup(
+        body.default_mailboxes,
+        _convert_age(body.trash_expunge_after_seconds),
+        _convert_age(body.junk_expunge_after_seconds),
+    )
     if body.kind == "team":
         if body.password is not None:
             raise InvalidValueError("a team mailbox has no password", "password")
         account, warnings = await accounts.create_team(
-            call.admin, body.id, body.members, quota, creation_id=call.request_id
+            call.admin, body.id, body.members, quota, setup=setup, creation_id=call.request_id
         )
     else:
         if body.members:
             raise InvalidValueError("only a team mailbox has members", "members")
         account, warnings = await accounts.create_account(
-            call.admin, body.id, quota, body.password, creation_id=call.request_id
+            call.admin, body.id, quota, body.password, setup=setup, creation_id=call.request_id
         )
     created = resources.NewAccountResource(**dict(_describe(account)), warnings=warnings)
     return ApiResult(created, account.etag, build_location("accounts", account.account_id))
@@ -157,6 +163,10 @@ async def _update(call: ApiCall, quota: requests.QuotaUpdate, disabled: bool | N
     return await accounts.update_account(
         call.admin, account.account_id, _parse_quota(quota), disabled=disabled, etag=etag
     )
+
+
+def _convert_age(seconds: int | None) -> int | None:
+    return None if seconds is None else 1000 * seconds
 
 
 def _parse_quota(quota: requests.QuotaUpdate) -> AccountLimits:

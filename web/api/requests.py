@@ -96,6 +96,12 @@ class AccountCreate(RequestModel):
     """The default is that of the cluster, up to the largest quota that the token may set."""
     members: list[_Name] = Field(default_factory=list, max_length=NEW_MEMBERS_MAX)
     """The users and groups (`group:NAME`) that get all rights in a team mailbox."""
+    default_mailboxes: bool = False
+    """Whether to create Sent, Drafts, Trash, Junk and Archive now, and not at the first login."""
+    trash_expunge_after_seconds: _Count | None = Field(default=None, examples=[2_592_000])
+    """The age of the Trash: at least 3600, or 0 for never. It implies `default_mailboxes`."""
+    junk_expunge_after_seconds: _Count | None = Field(default=None, examples=[2_592_000])
+    """The age of Junk: at least 3600, or 0 for never. It implies `default_mailboxes`."""
 
 
 class AccountPatch(RequestModel):

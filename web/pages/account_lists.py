@@ -9,10 +9,12 @@ from aiohttp import web
 
 from mailraft.accounts import search
 from mailraft.accounts.administration import accounts, passwords
+from mailraft.accounts.administration.mailbox_setup import MailboxSetup
 from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.errors import WebError
 from mailraft.web.core.routes import RouteAccess, WebRoutes
+from mailraft.web.pages.emptying import list_age_options
 from mailraft.web.pages.formats import (
     build_url,
     format_notice,
@@ -22,6 +24,7 @@ from mailraft.web.pages.forms import (
     FormError,
     get_search,
     read_checkbox,
+    read_count,
     read_list,
     read_size,
     read_text,
@@ -65,7 +68,12 @@ async def list_accounts(context: WebContext) -> web.Response:
 @ROUTES.get("/admin/teams/new", RouteAccess.DOMAIN_ADMIN)
 async def show_creation_form(context: WebContext, error: FormError | None = None) -> web.Response:
     is_team = context.request.path == "/admin/teams/new"
-    return render_form(context, "admin/new_account.html", error, is_team=is_team)
+    policy = (await context.client.cluster_map()).policy
+    ages = {
+        "Trash": list_age_options(policy.trash_expunge_after_ms),
+        "Junk": list_age_options(policy.junk_expunge_after_ms),
+    }
+    return render_form(context, "admin/new_account.html", error, is_team=is_team, ages=ages)
 
 
 @ROUTES.post("/admin/accounts/new", RouteAccess.DOMAIN_ADMIN)
@@ -78,7 +86,7 @@ async def create_account(context: WebContext) -> web.Response:
         raise FormError("password", "Leave this empty if a directory has the password.")
     generated = None if chosen or is_external else passwords.generate_password()
     account, warnings = await accounts.create_account(
-        context.administration, name, limits, chosen or generated
+        context.administration, name, limits, chosen or generated, setup=_read_setup(context)
     )
     name = account.account_id
     notice = format_notice(f"The account {name} has been created.", warnings)
@@ -96,7 +104,11 @@ async def create_team(context: WebContext) -> web.Response:
     context.audit(name := read_text(context, "id"))
     limits = AccountLimits(max_bytes=read_size(context, "max_bytes"))
     team, warnings = await accounts.create_team(
-        context.administration, name, read_list(context, "members"), limits
+        context.administration,
+        name,
+        read_list(context, "members"),
+        limits,
+        setup=_read_setup(context),
     )
     notice = format_notice(f"The team mailbox {team.account_id} has been created.", warnings)
     return context.redirect(build_url("/admin/accounts/edit", name=team.account_id), notice)
@@ -106,3 +118,11 @@ def _parse_usage(sort: str, used: str) -> search.UsageSelection:
     if sort not in _ORDERS or not re.fullmatch("[0-9]{0,3}", used):
         raise WebError(400, "The list has no such order or filter.")
     return search.UsageSelection(_ORDERS[sort], int(used or 0))
+
+
+def _read_setup(context: WebContext) -> MailboxSetup:
+    return MailboxSetup(
+        read_checkbox(context, "default_mailboxes"),
+        read_count(context, "trash_expunge_after"),
+        read_count(context, "junk_expunge_after"),
+    )

@@ -7,6 +7,7 @@ from typing import Final
 from aiohttp import web
 
 from mailraft.accounts import expiry
+from mailraft.accounts.administration.mailboxes import set_age
 from mailraft.v1 import common_pb2
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebRoutes
@@ -31,7 +32,10 @@ _AGES_MS: Final = tuple(days * 86_400_000 for days in (0, 1, 7, 14, 30, 90, 365)
 async def show_ages(context: WebContext, error: FormError | None = None) -> web.Response:
     found = await _find_mailboxes(context)
     saved = {field: str(each.own_ms) for field, each in found.items() if each.own_ms is not None}
-    folders = [(field, each.path, _list_options(each)) for field, each in found.items()]
+    folders = [
+        (field, each.path, list_age_options(each.default_ms, each.own_ms))
+        for field, each in found.items()
+    ]
     return render_form(context, "account/emptying.html", error, saved, folders=folders)
 
 
@@ -41,8 +45,8 @@ async def change_ages(context: WebContext) -> web.Response:
     for field, each in (await _find_mailboxes(context)).items():
         if field in context.form and (age_ms := read_count(context, field)) != each.own_ms:
             with attribute_to(field):
-                await expiry.set_expiry(
-                    context.client, context.caller.account_id, each.mailbox.id, age_ms
+                await set_age(
+                    context.administration, context.caller.account_id, each.mailbox.id, age_ms
                 )
     return context.redirect(PATH, "Your choices have been saved.")
 
@@ -53,10 +57,12 @@ async def _find_mailboxes(context: WebContext) -> dict[str, expiry.MailboxExpiry
     return {field: by_role[role] for role, field in _FIELDS.items() if role in by_role}
 
 
-def _list_options(mailbox: expiry.MailboxExpiry) -> list[tuple[str, str]]:
+def list_age_options(default_ms: int, own_ms: int | None = None) -> list[tuple[str, str]]:
+    """Return the values and labels of the ages that a form offers for one mailbox."""
+
     def describe(age_ms: int) -> str:
         return f"After {format_period(age_ms)}" if age_ms else "Never"
 
-    ages_ms = sorted({*_AGES_MS, mailbox.own_ms or 0})  # An admin may have set another age.
-    default = ("", f"{describe(mailbox.default_ms)} (server default)")
+    ages_ms = sorted({*_AGES_MS, own_ms or 0})  # An admin may have set another age.
+    default = ("", f"{describe(default_ms)} (server default)")
     return [default, *((str(each), describe(each)) for each in ages_ms)]
