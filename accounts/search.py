@@ -123,12 +123,10 @@ async def count_names(
     return (await search_names(client, kinds, domains=domains, limit=1)).total
 
 
-async def sum_storage(client: AsyncClient, domain: str) -> StorageTotals | None:
-    """Return the storage of a domain's accounts, or None if a node is older than 0.7.0."""
+async def sum_storage(client: AsyncClient, domains: Collection[str]) -> StorageTotals | None:
+    """Return the storage of at least one domain, or None if a node is older than 0.7.0."""
     usage = account_pb2.UsageQuery()
-    search = partial(
-        client.search_names, kinds=(USER, TEAM), domains=[domain], limit=1, usage=usage
-    )
+    search = partial(client.search_names, kinds=(USER, TEAM), domains=domains, limit=1, usage=usage)
     responses = await _query_all_shards(client, search)
     if not all(each.HasField("usage_totals") for each in responses):
         return None

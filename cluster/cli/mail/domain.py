@@ -1,50 +1,102 @@
-"""The `mailraft domain` commands, which list and rename mail domains, and print their records."""
+"""The `mailraft domain` commands, which manage mail domains and print their records."""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.mail import domain_dns, renaming
+from mailraft.cluster.cli.mail import domain_dns, domain_settings, renaming
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.web_options import WebKeyOption, open_records
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.common.errors import SettingsError
 from mailraft.common.progress import show_progress
+from mailraft.wire.addresses import unicode_domain
 from mailraft.wire.name_search import is_internal_account
 
 if TYPE_CHECKING:
     from mailraft.web.records.store import WebRecordStore
 
-app = typer.Typer(help="Domains: list, rename, dns.", no_args_is_help=True, rich_markup_mode=None)
+app = typer.Typer(
+    help="Domains: add, list, show, set, suspend, resume, remove, rename, dns, policy.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+app.command()(domain_settings.add)
 
 
 @app.command("list")
 @client_command
 async def list_(session: CommandSession) -> None:
-    """List the domains that occur in account IDs and alias names.
+    """List the hosted domains, and those in account IDs and alias names.
 
     The row "-" counts the names without a domain.
 
     Example: mailraft domain list
     """
+    from mailraft.accounts.administration.domains import describe_settings
     from mailraft.accounts.aliases.references import list_entries
     from mailraft.accounts.renaming.intents import get_domain
 
     entries = [e for e in await list_entries(session.client) if not is_internal_account(e.name)]
     accounts = Counter(get_domain(each.name) for each in entries if each.is_account)
     aliases = Counter(get_domain(each.name) for each in entries if not each.is_account)
-    rows = [(each, accounts[each], aliases[each]) for each in sorted(accounts | aliases)]
-    emit(
-        session.output,
-        [dict(zip(("domain", "accounts", "aliases"), row, strict=True)) for row in rows],
-        ("DOMAIN", "ACCOUNTS", "ALIASES"),
-        [(domain or "-", *counts) for domain, *counts in rows],
-    )
+    table = (await load_admin_context(session)).domain_table
+    documents = []
+    rows = []
+    for name in sorted({*accounts, *aliases, *table.records, *table.overrides.ascii_domains}):
+        document = {"domain": name, "accounts": accounts[name], "aliases": aliases[name]}
+        record = table.get(name)
+        documents.append(document | describe_settings(record) if record else document)
+        state = domain_settings.describe_state(table, name)
+        rows.append((unicode_domain(name) or "-", accounts[name], aliases[name], state))
+    headers = ["DOMAIN", "ACCOUNTS", "ALIASES"]
+    if table.records:  # Scripts that predate stored domains expect three columns.
+        headers.append("STATE")
+    emit(session.output, documents, headers, [each[: len(headers)] for each in rows])
+
+
+app.command()(domain_settings.show)
+app.command("set")(domain_settings.set_)
+app.command()(domain_settings.suspend)
+app.command()(domain_settings.resume)
+
+
+@app.command()
+@client_command
+async def remove(
+    session: CommandSession,
+    domain: domain_settings.DomainArgument,
+    key_file: WebKeyOption = None,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Remove an empty domain, whose mail is then rejected.
+
+    It must have no accounts, aliases, groups or alias domains, so no mail is deleted. Domain admins
+    and API tokens lose the domain.
+
+    Example: mailraft domain remove example.net
+    """
+    from mailraft.accounts.administration import domains
+    from mailraft.web.records.domains import revoke_removed_domain
+
+    context = await load_admin_context(session)
+    revoke = partial(revoke_removed_domain, await _find_web_records(session, key_file))
+    record, announced = await domains.remove_domain(context, domain, revoke, dry_run=True)
+    print_warnings(announced)
+    shown = unicode_domain(record.name)
+    session.confirm(f"Remove {shown}, and reject its mail?", yes=yes or dry_run)
+    if not dry_run:
+        removed = await domains.remove_domain(context, domain, revoke, etag=record.etag)
+        print_warnings(each for each in removed.warnings if each not in announced)
+    session.print_result(f"removed {shown}", {"domain": record.name}, dry=dry_run)
 
 
 @app.command()
@@ -65,17 +117,20 @@ async def rename(
     """Move all accounts and aliases of a domain to another domain.
 
     Each account is renamed as by `account rename`, and alias targets are updated. The old
-    addresses become aliases, so they still receive mail and serve as login names. Add the new
-    domain to Postfix and to the gateways first. Run the command again to resume after an
+    addresses become aliases, so they still receive mail and serve as login names. The settings
+    and the alias domains of an added domain move along. Run the command again to resume after an
     interruption, or later with --drop-old-addresses. Domain admins and API tokens lose the old
     domain, and do not gain the new one.
 
     Example: mailraft domain rename example.org example.com
     """
+    from mailraft.accounts.administration import domain_renames
     from mailraft.accounts.renaming import domains
     from mailraft.web.records.domains import revoke_domain
 
     client = session.client
+    old = domain_renames.normalize_domain(old)
+    new = domain_renames.normalize_domain(new)
     if abandon:
         has_options = dry_run or drop_old_addresses
         renaming.confirm_abandoning(session, old, new, yes=yes, has_options=has_options)
@@ -83,7 +138,8 @@ async def rename(
         session.print_result(f"abandoned {old}→{new}", {"domain": old, "abandoned": new})
         return
     operator = session.find_admin_client()
-    result = await domains.preview_domain_rename(client, old, new, operator=operator)
+    context = await load_admin_context(session)
+    result = await domain_renames.preview_domain_rename(context, old, new, operator=operator)
     print_warnings(result.notes)
     if records := await _find_web_records(session, key_file):
         print_warnings(await revoke_domain(records, result.old, result.accounts, dry_run=True))
@@ -94,15 +150,23 @@ async def rename(
         yes=yes or dry_run,
     )
     if not dry_run:
-        # The revocation comes first, so that an interruption cannot leave it out.
-        if records:
-            await revoke_domain(records, result.old, result.accounts)
+
+        async def revoke(domain: str, *, dry_run: bool) -> list[str]:
+            if records is None:
+                return []
+            return await revoke_domain(records, domain, result.accounts, dry_run=dry_run)
+
         with (
             show_progress("copied", result.messages, in_bytes=False) as bar,
             renaming.explain_resuming(),
         ):
-            result = await domains.rename_domain(
-                client, old, new, operator=operator, drop_old_addresses=drop_old_addresses, bar=bar
+            result = await domain_renames.rename_domain(
+                context,
+                result,
+                revoke,
+                operator=operator,
+                drop_old_addresses=drop_old_addresses,
+                bar=bar,
             )
         print_warnings(result.notes)
     document = {
@@ -151,3 +215,4 @@ async def _find_web_records(
 
 
 app.command()(domain_dns.dns)
+app.command()(domain_settings.policy)

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.mail import references
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.output import emit, print_text, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.common.errors import SettingsError
@@ -42,6 +43,7 @@ async def rename(
 
     Example: mailraft account rename alice alice.miller
     """
+    from mailraft.accounts.administration.domain_renames import admit_renamed_account
     from mailraft.accounts.renaming import account as renaming
 
     client, local = session.client, domains or ()
@@ -55,10 +57,13 @@ async def rename(
         client, account, new, operator=operator, domains=local
     )
     print_warnings(result.notes)
+    context = await load_admin_context(session)
+    print_warnings(await admit_renamed_account(context, account, new, dry_run=True))
     session.confirm(
         f"Rename {account} with {result.messages} messages to {new}?", yes=yes or dry_run
     )
     if not dry_run:
+        await admit_renamed_account(context, account, new)
         with show_progress("copied", result.messages, in_bytes=False) as bar, explain_resuming():
             result = await renaming.rename_account(
                 client,
