@@ -92,6 +92,7 @@ MOVED_MODULES = {
     "cluster.control.driver": "cluster.control.controller",
     "cluster.control.following": "cluster.control.map_follower",
     "cluster.corpus": "migrate.corpus",
+    "cluster.dns.records": "web.dns_records",
     "cluster.documents": "accounts.documents",
     "cluster.leaders": "cluster.control.topology.leaders",
     "cluster.levels": "cluster.process.log_level",

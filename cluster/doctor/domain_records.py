@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 from mailraft.cluster.dns.lookup import DnsLookup, DnsLookupError, DnsTimeoutError, format_name
-from mailraft.cluster.dns.records import DnsRecord, RecordPurpose
 from mailraft.cluster.dns.spf import (
     InvalidSpfError,
     SpfEvaluation,
@@ -13,6 +12,7 @@ from mailraft.cluster.dns.spf import (
     find_spf_records,
 )
 from mailraft.cluster.doctor.findings import Finding
+from mailraft.web.dns_records import DnsRecord, RecordPurpose
 
 LOOKUP_ADVICE = "check the domain's name servers, or choose another resolver with --name-server"
 _DMARC_VERSION = re.compile(r"[vV]\s*=\s*DMARC1\s*(;|$)")

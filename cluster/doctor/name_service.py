@@ -8,13 +8,6 @@ from contextlib import suppress
 
 from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.dns.lookup import DnsLookup, DnsLookupError
-from mailraft.cluster.dns.records import (
-    PublicServer,
-    assume_server,
-    build_endpoints,
-    list_records,
-    parse_dns_name,
-)
 from mailraft.cluster.doctor.certificates import is_name_covered
 from mailraft.cluster.doctor.domain_records import LOOKUP_ADVICE, RecordChecker
 from mailraft.cluster.doctor.findings import Finding
@@ -25,6 +18,13 @@ from mailraft.cluster.doctor.programs import ProgramError
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.fields import is_local_listener
+from mailraft.web.dns_records import (
+    PublicServer,
+    assume_server,
+    build_endpoints,
+    list_records,
+    parse_dns_name,
+)
 
 # The public DNS has no usable records for these names (RFC 2606, RFC 6762, RFC 8375).
 _RESERVED = re.compile(

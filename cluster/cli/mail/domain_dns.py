@@ -15,8 +15,8 @@ from mailraft.cluster.cli.output import (
     print_warnings,
     report_errors,
 )
-from mailraft.cluster.dns import records
 from mailraft.cluster.errors import SettingsError
+from mailraft.web import dns_records as records
 from mailraft.web.endpoints import MailEndpoints, MailProtocol
 from mailraft.wire.addresses import ascii_domain
 

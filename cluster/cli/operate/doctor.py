@@ -80,9 +80,9 @@ def doctor(
     Example: mailraft doctor --only certificates --only disks
     """
     from mailraft.cluster.dns.lookup import parse_name_server
-    from mailraft.cluster.dns.records import parse_dns_name
     from mailraft.cluster.doctor.checks import run_check, select_checks
     from mailraft.cluster.doctor.host import discover_host
+    from mailraft.web.dns_records import parse_dns_name
 
     findings = []
     counts: Counter[Status] = Counter()

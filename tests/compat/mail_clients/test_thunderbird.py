@@ -7,10 +7,10 @@ from prometheus_client import CollectorRegistry
 from tests.compat.mail_clients.marionette import run_thunderbird
 
 from local_up import invoke
-from mailraft.cluster.dns.records import build_endpoints
 from mailraft.cluster.ops.certs import authority
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.server import Gateway, GatewayOptions
+from mailraft.web.dns_records import build_endpoints
 from mailraft.wire.server.access import Role
 from name_servers import run_nsd
 from private_network import in_private_network

@@ -8,9 +8,9 @@ from xml.sax.saxutils import escape
 import pytest
 import pytest_asyncio
 
-from mailraft.cluster.dns.records import build_endpoints
 from mailraft.web.autoconfig.outlook import RESPONSE_SCHEMA
 from mailraft.web.autoconfig.routes import AUTODISCOVER_PATHS
+from mailraft.web.dns_records import build_endpoints
 from web_site import run_web_site
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -8,8 +8,8 @@ import pytest
 from doctor_host import DOMAIN, HOST_NAME, InstalledHost, run_doctor
 from local_up import invoke
 from mailraft.cluster.dns import lookup
-from mailraft.cluster.dns.records import PublicServer, build_endpoints, format_zone, list_records
 from mailraft.cluster.doctor.domain_records import RecordChecker
+from mailraft.web.dns_records import PublicServer, build_endpoints, format_zone, list_records
 from name_servers import serve_records
 
 ENDPOINTS = build_endpoints(HOST_NAME, dict.fromkeys(("imaps", "imap", "submission")))

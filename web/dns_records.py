@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from urllib.parse import urlsplit
 
-from mailraft.cluster.errors import SettingsError
+from mailraft.common.errors import SettingsError
 from mailraft.web.endpoints import EndpointTls, MailEndpoint, MailEndpoints, MailProtocol
 from mailraft.wire.addresses import ascii_domain
 
