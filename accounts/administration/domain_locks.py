@@ -14,8 +14,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 from weakref import WeakValueDictionary
 
-from mailraft.accounts.administration import locks
 from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.locks import hold_locks
 
 STRIPES: Final = 64
 _queues = WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Lock]()
@@ -29,19 +29,14 @@ async def hold_stripe(
     key = _format_key(domain, 0 if is_counted else random.randrange(1, STRIPES))
     # The tasks of an import take turns, because some of them would starve if they all polled.
     queue = _queues.setdefault((asyncio.get_running_loop(), key), asyncio.Lock())
-    async with queue, _hold(context, key):
+    async with queue, hold_locks(context, key, is_required=True):
         yield
 
 
 def hold_domain(context: AdminContext, domain: str) -> AbstractAsyncContextManager[None]:
     """Keep all callers from creating a name in a stored domain."""
-    return _hold(context, *(_format_key(domain, each) for each in range(STRIPES)))
-
-
-def _hold(context: AdminContext, *keys: str) -> AbstractAsyncContextManager[None]:
-    # Even an operator must not proceed without these locks, because the limits would not hold.
-    wait_s = locks.OPERATOR_WAIT_MAX_S if context.is_operator else locks.WAIT_MAX_S
-    return locks.hold_client_locks(context.client, *keys, wait_s=wait_s)
+    keys = [_format_key(domain, each) for each in range(STRIPES)]
+    return hold_locks(context, *keys, is_required=True)
 
 
 def _format_key(domain: str, stripe: int) -> str:

@@ -33,22 +33,26 @@ _PAUSE_MAX_S: Final = 0.5
 
 
 @asynccontextmanager
-async def hold_locks(context: AdminContext, *keys: str) -> AsyncIterator[None]:
+async def hold_locks(
+    context: AdminContext, *keys: str, is_required: bool = False
+) -> AsyncIterator[None]:
     """Hold all of the locks, which are acquired atomically so that they cannot deadlock.
 
     Raises OverloadedError if they stay in use, and DeadlineExceededError if the work is too slow.
-    The work of an operator has no deadline, and proceeds without locks that cannot be acquired.
+    The work of an operator has no deadline, and proceeds without locks that cannot be acquired,
+    unless `is_required` is set.
     """
     names = sorted({PREFIX + hashlib.sha256(each.encode()).hexdigest() for each in keys})
     client = context.client
     etag = ""
     timeout_s = None
-    if not context.is_operator:
-        etag, started_s = await _acquire(client, names, WAIT_MAX_S)
+    wait_s = OPERATOR_WAIT_MAX_S if context.is_operator else WAIT_MAX_S
+    if is_required or not context.is_operator:
+        etag, started_s = await _acquire(client, names, wait_s)
         timeout_s = started_s + WORK_MAX_S - time.monotonic()
     else:
         try:
-            etag, _ = await _acquire(client, names, OPERATOR_WAIT_MAX_S)
+            etag, _ = await _acquire(client, names, wait_s)
         except errors.MailraftError as error:
             context.warn(f"the change is not protected against a concurrent one: {error.message}")
     may_still_commit = False
