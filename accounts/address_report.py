@@ -10,11 +10,12 @@ from mailraft.accounts.addresses.resolver import (
     DeliveryTarget,
     ExternalTargetError,
 )
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.logins.gateway_sessions import list_running_gateways
 from mailraft.client import AsyncClient
 from mailraft.common.errors import ClusterError
 from mailraft.wire import errors
-from mailraft.wire.addresses import MailAddress, ascii_domain
+from mailraft.wire.addresses import MailAddress
 
 TIMEOUT_S: Final = 3.0
 
@@ -43,26 +44,33 @@ async def find_local_domains(operator: AsyncClient | None) -> list[str]:
 
 
 async def resolve_address(
-    client: AsyncClient, address: str, domains: Sequence[str] = ()
+    client: AsyncClient, address: str, domains: Domains = ()
 ) -> AddressReport:
     """Resolve an address as a gateway with these local domains does.
 
     Raises AccountNotFoundError if no account receives its mail, and ClusterError for an alias that
     the MTA has to expand.
     """
-    resolver, domain = AddressResolver(client, domains), MailAddress.parse(address).domain
+    table = DomainTable.coerce(domains)
+    local_domains = table.local_domains
+    resolver = AddressResolver(client, table)
+    domain = MailAddress.parse(address).domain
     try:
         destinations = await resolver.find_destinations(address)
     except ExternalTargetError as error:
         raise ClusterError(str(error), "see: mailraft alias list") from None
     if not destinations:
-        is_foreign = domain and domains and ascii_domain(domain) not in map(ascii_domain, domains)
-        note = f", and {domain} is not one of the local domains ({', '.join(domains)})"
+        is_foreign = domain and local_domains and not table.is_hosted(domain)
+        note = f", and {domain} is not one of the local domains ({', '.join(local_domains)})"
         raise errors.AccountNotFoundError(
             f"no account receives mail for {address}{note if is_foreign else ''}"
         )
     warnings = []
-    if domain and not domains and not await _matches_in_domain(client, address):
+    is_suspended = all(table.is_account_suspended(each.account_id) for each in destinations)
+    if is_suspended or table.is_suspended(domain):
+        warnings.append("the domain is suspended, so this mail is deferred and logins are refused")
+    is_unknown = domain and not local_domains and not table.is_hosted(domain)
+    if is_unknown and not await _matches_in_domain(resolver, address):
         warnings.append(
             f"this answer holds only if {domain} is hosted here, which is not known: no running "
             "gateway reported a `domains` setting; name the hosted domains with --domain"
@@ -70,10 +78,9 @@ async def resolve_address(
     return AddressReport(destinations, await resolver.find_login_account(address), warnings)
 
 
-async def _matches_in_domain(client: AsyncClient, address: str) -> bool:
+async def _matches_in_domain(resolver: AddressResolver, address: str) -> bool:
     """Return whether an address matches a name that includes its domain."""
     parsed = MailAddress.parse(address)
-    resolver = AddressResolver(client)
     for each in (parsed, resolver.delimiter.strip(parsed), parsed._replace(local_part="")):
         if await resolver.find_name(each.to_unquoted()):
             return True

@@ -133,7 +133,12 @@ def resolve_connection(
 
 
 def find_recipient_delimiter() -> RecipientDelimiter:
-    """Return the gateways' recipient delimiter, from the environment or from `mailraft setup`.
+    """Return the configured recipient delimiter, or else the default one."""
+    return find_configured_delimiter() or DEFAULT_DELIMITER
+
+
+def find_configured_delimiter() -> RecipientDelimiter | None:
+    """Return the recipient delimiter that the environment or `mailraft setup` sets, if any.
 
     Raises SettingsError if the value is not valid or the description cannot be read.
     """
@@ -144,9 +149,9 @@ def find_recipient_delimiter() -> RecipientDelimiter:
             tables = tomllib.loads(managed.description.read_text("utf-8-sig"))
             merged = {**tables.get("postfix", {}), **tables.get("gateway", {})}
             characters = merged.get("recipient_delimiter")
-        return DEFAULT_DELIMITER if characters is None else RecipientDelimiter(str(characters))
+        return None if characters is None else RecipientDelimiter(str(characters))
     except FileNotFoundError:  # A copy of the directory needs only the certificates and the map.
-        return DEFAULT_DELIMITER
+        return None
     except (OSError, TypeError, ValueError) as error:
         raise SettingsError(
             f"cannot read the recipient delimiter from {source}: {error}",

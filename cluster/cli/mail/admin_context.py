@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mailraft.accounts.addresses.delimiter import get_delimiter
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.cli.session import CommandSession
 
@@ -18,10 +18,13 @@ async def load_admin_context(
 ) -> AdminContext:
     """Return the operator's context, which prints its warnings to standard error."""
     from mailraft.accounts.administration.context import AdminContext
+    from mailraft.accounts.shares.policy import SharingPolicy
 
+    if policy is None:
+        policy = SharingPolicy.from_table(await load_domain_table(session))
     return AdminContext.for_operator(
         session.client,
         policy=policy,
-        delimiter=get_delimiter(),
+        delimiter=policy.get_table().delimiter,
         warn=lambda warning: print_warnings([warning]),
     )

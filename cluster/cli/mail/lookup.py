@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.password_input import PasswordStdinOption, read_password_line
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
@@ -37,8 +38,8 @@ async def resolve(
     from mailraft.accounts.address_report import resolve_address
 
     client = session.client
-    local_domains = await choose_domains(session, domains)
-    destinations, owner, warnings = await resolve_address(client, address, local_domains)
+    table = await load_domain_table(session, await choose_domains(session, domains))
+    destinations, owner, warnings = await resolve_address(client, address, table)
     documents = [
         {"account": account, "extension": extension, "login": account == owner}
         for account, extension in destinations
@@ -66,8 +67,8 @@ async def check_password(
     from mailraft.accounts.logins import passwords
 
     client = session.client
-    local_domains = await choose_domains(session, domains)
-    account = await passwords.find_enabled_account(client, user, local_domains)
+    table = await load_domain_table(session, await choose_domains(session, domains))
+    account = await passwords.find_enabled_account(client, user, table)
     if dry_run:
         session.print_result(f"check a password of {account}", {"account": account}, dry=True)
         return

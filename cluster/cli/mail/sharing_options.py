@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.mail.lookup import choose_domains
 from mailraft.cluster.cli.session import CommandSession
 
@@ -26,4 +27,6 @@ async def load_policy(
     """Return the policy for the named domains, or else for those of the running gateways."""
     from mailraft.accounts.shares.policy import SharingPolicy
 
-    return SharingPolicy(await choose_domains(session, domains), across_domains)
+    local_domains = await choose_domains(session, domains)
+    table = await load_domain_table(session, local_domains, across_domains=across_domains)
+    return SharingPolicy.from_table(table)

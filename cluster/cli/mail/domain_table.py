@@ -1,0 +1,43 @@
+"""Gives a command the domains and the address policy by which the gateways interpret names."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from mailraft.cluster.cli.connect import find_configured_delimiter
+from mailraft.cluster.cli.output import print_warnings
+from mailraft.cluster.cli.session import CommandSession
+
+if TYPE_CHECKING:
+    from mailraft.accounts.domains.table import DomainTable
+
+
+async def load_domain_table(
+    session: CommandSession,
+    domains: Sequence[str] | None = None,
+    *,
+    across_domains: bool = False,
+    required: bool = False,
+) -> DomainTable:
+    """Return the cluster's table, in which the command's options take precedence.
+
+    Unless it is `required`, an unreadable table only causes a warning, so that the loss of one
+    shard does not stop the administration of the accounts in all others.
+    """
+    from mailraft.accounts.domains.cache import read_domain_table
+    from mailraft.accounts.domains.table import AddressOverrides, DomainTable
+    from mailraft.wire import errors
+
+    overrides = AddressOverrides(domains or (), find_configured_delimiter(), across_domains or None)
+    try:
+        return await read_domain_table(session.client, overrides)
+    except (errors.PermissionDeniedError, errors.UnauthenticatedError):
+        # The command's own calls report the problem if it also affects them.
+        if required:
+            raise
+    except errors.MailraftError as error:
+        if required:
+            raise
+        print_warnings([f"the stored domains are ignored, because they cannot be read: {error}"])
+    return DomainTable(overrides)
