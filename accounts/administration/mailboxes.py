@@ -30,6 +30,7 @@ async def set_age(
     mailbox_id: str,
     after_ms: int | None,
     *,
+    field: str = "age",
     dry_run: bool = False,
 ) -> None:
     """Set the age of a mailbox: None follows the cluster's setting, and 0 means never."""
@@ -41,4 +42,4 @@ async def set_age(
     except errors.BadFieldError as error:
         if context.is_operator:
             raise
-        raise InvalidValueError(error.message, "age") from None
+        raise InvalidValueError(error.message, field) from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -30,6 +30,7 @@ from mailraft.client import Consistency, errors
 from mailraft.client.paths import build_paths
 from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Grantee
+from mailraft.v1.rights_pb2 import Grant
 from mailraft.wire.addresses import fold
 from mailraft.wire.name_search import is_hidden
 
@@ -133,10 +134,8 @@ async def grant(
                     f"{each.grantee} already has the share {each.id}, with other rights in {place}"
                 )
                 raise NameInUseError(text, "grantee")
-        if subfolders:
-            found = (await acl.grant_subtree(mailbox_id, grantee, letters))[0].grantee
-        else:
-            found = await acl.change(mailbox_id, grantee, letters, send_as=send_as)
+        written = await _write(acl, mailbox_id, grantee, letters, send_as, subfolders)
+        found = written[0].grantee
         return await get_share(context, owner_id, _compute_id(owner, mailbox_id, found))
 
 
@@ -158,11 +157,7 @@ async def update_share(
             _check_send_as(context, owner_id)
         send_as = share.send_as if send_as is None else send_as
         letters = _parse_rights(share.rights if rights is None else rights, send_as)
-        if subfolders:
-            check_subtree(share.mailbox, send_as=send_as)
-            await acl.grant_subtree(share.mailbox_id, share.grantee, letters)
-        else:
-            await acl.change(share.mailbox_id, share.grantee, letters, send_as=send_as)
+        await _write(acl, share.mailbox_id, share.grantee, letters, send_as, subfolders)
         return await get_share(context, owner_id, share_id)
 
 
@@ -209,6 +204,55 @@ async def hand_over(
         return await get_share(context, owner_id, _compute_id(owner, "", found))
 
 
+async def set_rights(
+    context: AdminContext,
+    owner_id: str,
+    grantee: str,
+    letters: str | None,
+    *,
+    mailbox_id: str = "",
+    send_as: bool = False,
+    subfolders: bool = False,
+    dry_run: bool = False,
+) -> list[Grant]:
+    """Create or replace a share, and return the grants. Without `letters`, only add send-as."""
+    async with _open_access_list(context, owner_id, "grantee", dry_run=dry_run) as (_, acl):
+        return await _write(acl, mailbox_id, grantee, letters, send_as, subfolders)
+
+
+async def remove_rights(
+    context: AdminContext,
+    owner_id: str,
+    grantee: str,
+    *,
+    mailbox_id: str = "",
+    subfolders: bool = False,
+    dry_run: bool = False,
+) -> list[Grant]:
+    """Remove the grants of a grantee in one mailbox, or else in all, and return them."""
+    async with _open_access_list(context, owner_id, "grantee", dry_run=dry_run) as (_, acl):
+        if not subfolders:
+            return await acl.revoke(grantee, mailbox_id)
+        check_subtree(mailbox_id)
+        return await acl.revoke_subtree(mailbox_id, grantee)
+
+
+async def _write(
+    acl: grants.AccessList,
+    mailbox_id: str,
+    grantee: str,
+    letters: str | None,
+    send_as: bool,
+    subfolders: bool,
+) -> list[Grant]:
+    if subfolders:
+        check_subtree(mailbox_id, send_as=send_as)
+        return await acl.grant_subtree(mailbox_id, grantee, letters or "")
+    mode = "+" if letters is None else "="
+    found = await acl.change(mailbox_id, grantee, letters or "", mode, send_as=send_as)
+    return [Grant(mailbox_id=mailbox_id, grantee=found, rights=letters or "", send_as=send_as)]
+
+
 async def add_member(context: AdminContext, team_id: str, member: str) -> None:
     """Give a user or a group all rights in a team mailbox, including send-as."""
     async with _open_access_list(context, team_id, "members") as (team, _):
@@ -227,13 +271,18 @@ async def remove_member(context: AdminContext, team_id: str, member: str) -> Non
 
 @asynccontextmanager
 async def _open_access_list(
-    context: AdminContext, owner_id: str, field: str
+    context: AdminContext, owner_id: str, field: str, *, dry_run: bool = False
 ) -> AsyncIterator[tuple[Account, grants.AccessList]]:
     owner = await context.find_changeable_account(owner_id, allow_own=True)
     policy = build_policy(context, owner.account_id)
-    acl = grants.AccessList(context.client, owner.account_id, owner.incarnation, policy)
-    async with hold_locks(context, fold(owner.account_id)):
-        with attribute_errors(field), use_delimiter(context.delimiter):
+    acl = grants.AccessList(
+        context.client, owner.account_id, owner.incarnation, policy, dry_run=dry_run
+    )
+    # The changes of an operator have no precondition that a lock would have to preserve.
+    async with (
+        nullcontext() if context.is_operator else hold_locks(context, fold(owner.account_id))
+    ):
+        with context.attribute_errors(field), use_delimiter(context.delimiter):
             yield owner, acl
 
 

@@ -13,7 +13,9 @@ from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.special_use import DEFAULT_MAILBOXES
 from mailraft.client import AsyncClient, errors
 from mailraft.v1 import common_pb2
+from mailraft.v1.account_pb2 import Account
 from mailraft.v1.rights_pb2 import Grant
+from mailraft.wire.name_search import TEAM_ATTRIBUTE
 from mailraft.wire.rights import LETTERS
 
 
@@ -42,3 +44,13 @@ async def admit_members(
         await add_pointer(client, each, account_id, incarnation)
     for batch in split_changes([Grant(grantee=e, rights=LETTERS, send_as=True) for e in members]):
         await write_once(team.set_rights, account_id, batch)
+
+
+async def describe_passwords(client: AsyncClient, account: Account) -> list[str]:
+    """Return a warning if a team mailbox can be opened with a password, without a membership."""
+    name = account.account_id
+    with suppress(errors.PermissionDeniedError):  # A gateway's certificate may only list rights.
+        if TEAM_ATTRIBUTE in account.attributes and await client.list_passwords(name):
+            hint = f"see: mailraft account password {name} --list"
+            return [f"anybody who knows a password of {name} can also read it; {hint}"]
+    return []

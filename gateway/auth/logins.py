@@ -41,6 +41,7 @@ from mailraft.wire.addresses import (
     fold,
     has_control_characters,
 )
+from mailraft.wire.name_search import TEAM_ATTRIBUTE
 
 log = logging.getLogger(__name__)
 
@@ -286,6 +287,9 @@ class LoginManager:
         if account is None or not accepted.incarnation:
             account = await self._provide_account(BackendUser(accepted.name, backend), credentials)
         progress.account_id = account.account_id
+        # No page or command could show that a back end still has the team's former shared login.
+        if TEAM_ATTRIBUTE in account.attributes and not accepted.incarnation:
+            raise AuthorizationError
         user = self._admit(account)
         self._throttle.trust(get_network(progress.peer), _identify(account))
         if request.account is None and claimed:  # Only the back end knows this login name.

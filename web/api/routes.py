@@ -41,7 +41,12 @@ OPERATIONS: Final[list[ApiOperation]] = [
 ]
 ROUTES: Final = WebRoutes()
 # These members hold the arguments that have another name in mailraft.accounts.administration.
-_MEMBERS: Final = {"max_bytes": "quota.max_bytes", "age": "expunge_after_seconds"}
+_MEMBERS: Final = {
+    "max_bytes": "quota.max_bytes",
+    "age": "expunge_after_seconds",
+    "trash_expunge_after": "trash_expunge_after_seconds",
+    "junk_expunge_after": "junk_expunge_after_seconds",
+}
 
 
 @ROUTES.get(f"{BASE_PATH}/openapi.json", RouteAccess.PUBLIC)

@@ -114,10 +114,12 @@ async def reset_password(context: WebContext, admin: AdminContext, name: str) ->
 
 @_add_form("revoke")
 async def revoke_device_password(context: WebContext, admin: AdminContext, name: str) -> str:
-    if not (device := context.query.get("device")):  # The empty name belongs to the main password.
+    # The empty name belongs to the main password, which only a team can do without.
+    device = context.query.get("device", "")
+    if not device and TEAM_ATTRIBUTE not in (await admin.find_account(name)).attributes:
         raise FormError("", "Choose a device.")
     await passwords.delete_password(admin, name, device)
-    return f"The password for {device} has been revoked."
+    return f"The password for {device or name} has been revoked."
 
 
 @_add_form("disable")

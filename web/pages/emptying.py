@@ -46,7 +46,11 @@ async def change_ages(context: WebContext) -> web.Response:
         if field in context.form and (age_ms := read_count(context, field)) != each.own_ms:
             with attribute_to(field):
                 await set_age(
-                    context.administration, context.caller.account_id, each.mailbox.id, age_ms
+                    context.administration,
+                    context.caller.account_id,
+                    each.mailbox.id,
+                    age_ms,
+                    field=field,
                 )
     return context.redirect(PATH, "Your choices have been saved.")
 

@@ -115,28 +115,32 @@ async def grant(
 
     Example: mailraft share grant alice group:assistants --rights full --send-as
     """
+    from mailraft.accounts.administration.shares import set_rights
     from mailraft.accounts.shares import grants, reports
-    from mailraft.v1.rights_pb2 import Grant
 
     if subfolders and (mailbox is None or send_as):
         raise SettingsError(
             "--subfolders needs --mailbox, and excludes --send-as", WHOLE_ACCOUNT_HINT
         )
     is_send_only = rights is None and send_as
-    letters = "" if is_send_only else grants.parse_rights("read" if rights is None else rights)
+    letters = None if is_send_only else grants.parse_rights("read" if rights is None else rights)
     policy = await load_policy(session, domains, across_domains=across_domains)
     account = await reports.get_named_account(session.client, owner, policy.domains)
     owner, mailbox_id = (
         account.account_id,
         await _find_mailbox_id(session, account.account_id, mailbox),
     )
-    acl = grants.AccessList(session.client, owner, account.incarnation, policy, dry_run=dry_run)
-    if subfolders:
-        granted = await acl.grant_subtree(mailbox_id, grantee, letters)
-    else:
-        mode = "+" if is_send_only else "="
-        found = await acl.change(mailbox_id, grantee, letters, mode, send_as=send_as)
-        granted = [Grant(mailbox_id=mailbox_id, grantee=found, rights=letters, send_as=send_as)]
+    context = await load_admin_context(session, policy)
+    granted = await set_rights(
+        context.for_incarnation(owner, account.incarnation),
+        owner,
+        grantee,
+        letters,
+        mailbox_id=mailbox_id,
+        send_as=send_as,
+        subfolders=subfolders,
+        dry_run=dry_run,
+    )
     described = await reports.describe_grants(session.client, owner, granted)
     _print_change(session, "granted", described, dry_run=dry_run)
 
@@ -159,7 +163,8 @@ async def revoke(
 
     Example: mailraft share revoke info@example.org bob
     """
-    from mailraft.accounts.shares import grants, reports
+    from mailraft.accounts.administration.shares import remove_rights
+    from mailraft.accounts.shares import reports, teams
 
     if subfolders and mailbox is None:
         raise SettingsError("--subfolders needs --mailbox", WHOLE_ACCOUNT_HINT)
@@ -169,14 +174,19 @@ async def revoke(
         account.account_id,
         await _find_mailbox_id(session, account.account_id, mailbox),
     )
-    acl = grants.AccessList(client, owner, account.incarnation, policy, dry_run=dry_run)
-    if subfolders:
-        removed = await acl.revoke_subtree(mailbox_id, grantee)
-    else:
-        removed = await acl.revoke(grantee, mailbox_id)
+    context = await load_admin_context(session, policy)
+    removed = await remove_rights(
+        context.for_incarnation(owner, account.incarnation),
+        owner,
+        grantee,
+        mailbox_id=mailbox_id,
+        subfolders=subfolders,
+        dry_run=dry_run,
+    )
     revoked = await reports.describe_grants(client, owner, removed)
     _print_change(session, "revoked", revoked, dry_run=dry_run)
     print_warnings(await reports.describe_other_access(client, owner, mailbox_id, grantee, policy))
+    print_warnings(await teams.describe_passwords(client, account))
 
 
 @app.command("list")
@@ -201,7 +211,7 @@ async def list_(
 
     Example: mailraft share list --user alice
     """
-    from mailraft.accounts.shares import reports
+    from mailraft.accounts.shares import reports, teams
 
     if owner is not None and user is not None:
         raise SettingsError("an owner cannot be combined with --user", "omit one of them")
@@ -218,6 +228,7 @@ async def list_(
         else:
             mailbox_id = await _find_mailbox_id(session, account.account_id, mailbox)
             listed = await reports.list_given(client, account.account_id, mailbox_id)
+            print_warnings(await teams.describe_passwords(client, account))
     emit(session.output, [each._asdict() for each in listed], HEADERS, [*map(_format_row, listed)])
 
 
