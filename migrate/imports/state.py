@@ -139,7 +139,9 @@ class ImportState:
             # is removed on close.
             state._db.execute("PRAGMA locking_mode = EXCLUSIVE")
             state._db.execute("PRAGMA journal_mode = WAL")
-            [head] = state._db.execute("UPDATE head SET run = run + 1 RETURNING *").fetchall()
+            # One statement for both would need SQLite 3.35, and RHEL 9 has 3.34.
+            state._db.execute("UPDATE head SET run = run + 1")
+            [head] = state._db.execute("SELECT * FROM head").fetchall()
             state._db.execute(_DOCUMENT_TABLE)
             state._db.execute(_UIDL_TABLE)
             state._db.execute(_SUBSCRIPTION_TABLE)
