@@ -86,6 +86,8 @@ _ROLE_NAMES = {
 _ROLES = {name.strip(): role for role, names in _ROLE_NAMES.items() for name in names.split(";")}
 # Some servers keep all mailboxes below one of these prefixes.
 _PREFIXES = ("inbox", "[gmail]", "[google mail]")
+# Personal folders often have these names. "Werbung" is German for advertising.
+_AMBIGUOUS_NAMES = frozenset({"bin", "bulk", "werbung"})
 
 
 def infer_role(path: tuple[str, ...]) -> MailboxRole:
@@ -100,3 +102,14 @@ def infer_role(path: tuple[str, ...]) -> MailboxRole:
     if len(path) != 1:
         return MailboxRole.NONE
     return _ROLES.get(unicodedata.normalize("NFC", path[0]).lower(), MailboxRole.NONE)
+
+
+def suggest_role(path: tuple[str, ...]) -> MailboxRole:
+    """Return the role that a mailbox may get for its name.
+
+    An ambiguous name gets none, because mail clients empty the Trash and the Junk.
+    """
+    role = infer_role(path)
+    if role and path[-1].lower() in _AMBIGUOUS_NAMES and not path[0].startswith("["):
+        return MailboxRole.NONE
+    return role

@@ -17,6 +17,7 @@ from mailraft.accounts.copy.policy import CopyPolicy
 from mailraft.accounts.copy.target import CopyTarget
 from mailraft.accounts.documents import Operation
 from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.restored_expiry import describe_expiry, withhold_expiry
 from mailraft.accounts.shares.private_mailboxes import create_private_mailbox
 from mailraft.client import MailboxRole
 from mailraft.client.calls import INBOX_ID
@@ -91,7 +92,9 @@ class MailboxPlanner:
             if original.id not in plan.ids:
                 self._match_by_path(original)
             if original.id not in plan.ids:
-                plan.write.append(self._avoid_conflicts(original) if policy.keep else original)
+                new = self._avoid_conflicts(original) if policy.keep else _clone(original)
+                plan.notes += limit_expiry(new, None, policy)
+                plan.write.append(new)
             elif policy.keep:
                 self._plan_keep(original, self._current[plan.ids[original.id]])
             else:
@@ -195,10 +198,15 @@ class MailboxPlanner:
             and not (self._policy.is_partial and copy.uid_next > 1)
             and (not _has_same_properties(original, copy) or _needs_uid_validity(plan, copy))
         ):
-            plan.write.append(original)
+            wanted = _clone(original)
+            wanted.role = copy.role
+            plan.notes += limit_expiry(wanted, copy if copy.uid_next > 1 else None, self._policy)
+            plan.write.append(wanted)
             plan.in_place.add(original.id)
 
     def _plan_update(self, original: Mailbox, copy: Mailbox) -> None:
+        original = _clone(original)
+        self._plan.notes += limit_expiry(original, copy, self._policy)
         place = self._get_parent_id(original), original.name, original.role
         # The floor rises with the clock, which is no reason to change a value that has a lead.
         has_lead = copy.uid_validity > self._plan.uid_validity_floor - UID_VALIDITY_LEAD // 2
@@ -233,6 +241,15 @@ class MailboxPlanner:
                 names.add(plan.displace[copy.id])
             if roles.get(copy.role, copy.id) != copy.id:
                 plan.clear_roles.append(copy.id)
+
+
+def limit_expiry(wanted: Mailbox, copy: Mailbox | None, policy: CopyPolicy) -> list[str]:
+    """Remove from `wanted` the expiry that a restore must not turn on, and return notes."""
+    if policy.is_mirror:
+        return []
+    if policy.recreates_account and copy is None:
+        return describe_expiry(wanted, policy.default_ages, wanted.total_messages)
+    return withhold_expiry(wanted, copy, policy.default_ages)
 
 
 async def apply_plan(target: CopyTarget, plan: MailboxPlan, current: Sequence[Mailbox]) -> None:

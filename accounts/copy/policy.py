@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from mailraft.accounts.documents import Operation
@@ -20,6 +21,8 @@ class CopyPolicy:
     requeue: bool = False  # Send the outgoing mail that is queued in the source.
     # The source consists of some mailboxes only, and nothing is done except to add their mail.
     is_partial: bool = False
+    # The target cluster's ages in milliseconds, by mailbox role.
+    default_ages: Mapping[int, int] = field(default_factory=dict)
 
     @property
     def is_mirror(self) -> bool:
@@ -29,6 +32,11 @@ class CopyPolicy:
         Only the messages that the reconciler has written itself are ever expunged from it.
         """
         return self.operation is Operation.RENAME
+
+    @property
+    def recreates_account(self) -> bool:
+        """Whether a lost account returns as a whole, and so with the ages of its mailboxes."""
+        return self.operation is Operation.RESTORE and not (self.same_account or self.is_partial)
 
 
 @dataclass(slots=True)

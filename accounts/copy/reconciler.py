@@ -23,6 +23,7 @@ from mailraft.accounts.copy.target import CopyTarget, read_state
 from mailraft.accounts.copy.uidls import copy_uidls
 from mailraft.accounts.documents import Treatment
 from mailraft.accounts.keywords import KeywordSpellings, parse_spellings
+from mailraft.accounts.restored_expiry import describe_expiry
 from mailraft.client import Consistency
 from mailraft.client.calls import INBOX_ID
 from mailraft.client.incarnations import get_incarnation
@@ -178,6 +179,7 @@ class Reconciler:
             await matcher.match_by_journal(self._journal)
         else:
             await matcher.match_by_content(scan.mailboxes, self._fetch_hashes)
+            self._note_expiry(scan, current, plan)
         result.changed, result.deleted = max(result.changed, matcher.changed), matcher.deleted
         for each in self.index.iter_unmatched():
             is_new = start_modseq is not None and each.created_modseq > start_modseq
@@ -185,6 +187,19 @@ class Reconciler:
                 result.kept += 1
             else:
                 self.index.add_surplus(each.id)
+
+    def _note_expiry(self, scan: SourceScan, current: Sequence[Mailbox], plan: MailboxPlan) -> None:
+        """Name the existing mailboxes that receive messages and are going to expunge them."""
+        copies = {each.id: each for each in current}
+        rewritten = {each.id: each for each in plan.write if each.id in plan.ids}
+        for original in scan.mailboxes:
+            if (copy := copies.get(plan.ids.get(original.id, ""))) is None:
+                continue
+            messages = original.total_messages + copy.total_messages
+            restored = rewritten.get(original.id, copy)
+            for warning in describe_expiry(restored, self._policy.default_ages, messages):
+                if any(self.index.iter_pending(original.id)):
+                    self.result.add_note(warning)
 
     async def _write_messages(self, scan: SourceScan, plan: MailboxPlan) -> None:
         # A resumed copy may lack the UIDLs of messages that are already in their mailbox.

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from mailraft.accounts.restored_expiry import describe_expiry, withhold_expiry
 from mailraft.accounts.undelete.tree import MailboxPath, RecoverableTree, format_path
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import SettingsError
 from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2, message_service_pb2
-from mailraft.wire import errors, feature_levels, tokens
+from mailraft.wire import errors, expiry, feature_levels, tokens
 
 # All planned messages are in memory, so only the beginning of each subject is kept.
 SUBJECT_MAX_CHARS: Final = 200
@@ -95,6 +96,7 @@ async def plan_undelete(
                 "choose fewer, or ask an administrator to restore them"
             )
     planner.finish()
+    planner.limit_expiry(expiry.get_default_ages((await client.cluster_map()).policy))
     if mailbox and not plan.messages and not plan.missing:
         others = {format_path(tree.paths[key]) for key in tree.list_namesakes(mailbox)}
         others -= {format_path(tree.paths[key]) for key in selected & tree.paths.keys()}
@@ -198,6 +200,21 @@ class _Planner:
                 f"{self._without_mailbox} messages go to {format_path(self._inbox)}, because the "
                 "name of their deleted mailbox was not recorded"
             )
+
+    def limit_expiry(self, default_ages: Mapping[int, int]) -> None:
+        """Leave the new mailboxes without an age, and warn of the existing ones that have one."""
+        plan = self._plan
+        used_roles = {each.role for each in self._tree.existing.values()}
+        for path, added in plan.count_messages().items():
+            messages = added
+            if (mailbox := plan.missing.get(path)) is None:
+                mailbox = self._tree.existing[plan.existing[path]]
+                messages += mailbox.total_messages
+            else:
+                if mailbox.role in used_roles:
+                    mailbox.ClearField("role")
+                plan.warnings += withhold_expiry(mailbox, None, default_ages)
+            plan.warnings += describe_expiry(mailbox, default_ages, messages)
 
     def _is_selected(self, mailbox_id: str) -> bool:
         return not self._selected or mailbox_id in self._selected

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from mailraft.cluster.ops.status import ClusterStatus
+from mailraft.common.durations import format_duration as format_duration  # noqa: PLC0414
 from mailraft.common.sizes import format_size as format_size  # noqa: PLC0414
 from mailraft.node.consensus.forcing import history_number
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
@@ -15,14 +16,6 @@ _FINISHED = ("succeeded", "failed", "cancelled")
 def format_enum(name: str, prefix: str) -> str:
     """Convert an enum name to its display form: NODE_STATE_ACTIVE becomes "active"."""
     return name.removeprefix(prefix).lower().replace("_", "-")
-
-
-def format_duration(milliseconds: int) -> str:
-    """Format milliseconds in the largest unit that divides them: 90000 is "90s", and 0 is "0"."""
-    for unit, length in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
-        if milliseconds and milliseconds % length == 0:
-            return f"{milliseconds // length}{unit}"
-    return f"{milliseconds}ms" if milliseconds else "0"
 
 
 # ---- nodes -----------------------------------------------------------------------------------

@@ -8,8 +8,9 @@ from contextlib import suppress
 
 from cachetools import LRUCache
 
+from mailraft.accounts.expiring_roles import assign_inferred_role, is_guess
 from mailraft.accounts.retry import write_once
-from mailraft.accounts.special_use import DEFAULT_MAILBOXES
+from mailraft.accounts.special_use import DEFAULT_MAILBOXES, suggest_role
 from mailraft.client import AsyncClient, MailboxRole, MailraftError, errors
 from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.mailboxes import attributes, folders, names
@@ -77,10 +78,9 @@ async def _provision(mail: AsyncClient, account: str) -> None:
                 if not mailbox.subscribed:
                     await write_once(mail.update_mailbox, account, mailbox.id, subscribed=True)
             elif role in candidates:
-                mailbox = candidates[role]
-                await write_once(
-                    mail.update_mailbox, account, mailbox.id, role=role, subscribed=True
-                )
+                mailbox = existing.by_path[candidates[role]]
+                levels = names.split(candidates[role])
+                await assign_inferred_role(mail, account, mailbox, levels, role, subscribed=True)
             else:
                 await write_once(mail.create_mailbox, account, name, role=role, subscribed=True)
     # The marker is written last, so that an interrupted attempt is repeated.
@@ -91,13 +91,18 @@ def _set_marker(values: dict[str, str]) -> None:
     values[attributes.DEFAULTS_CREATED] = "created"
 
 
-async def _find_candidates(existing: folders.MailboxTree) -> dict[MailboxRole, mailbox_pb2.Mailbox]:
-    """Return, for each role, the fullest mailbox that has a common name for it and no role."""
-    candidates: dict[MailboxRole, mailbox_pb2.Mailbox] = {}
+async def _find_candidates(existing: folders.MailboxTree) -> dict[MailboxRole, str]:
+    """Return, for each role, the path of the fullest mailbox with a common name for it and no role.
+
+    The names Trash and Junk take precedence, because only they follow the cluster's ages.
+    """
+    candidates: dict[MailboxRole, str] = {}
+    ranks: dict[MailboxRole, tuple[bool, int]] = {}
     async for path, mailbox in iterate_paced(existing.by_path.items()):
-        role = names.infer_role(path)
+        role = suggest_role(names.split(path))
         if role and not mailbox.role:
-            best = candidates.setdefault(role, mailbox)
-            if mailbox.total_messages > best.total_messages:
-                candidates[role] = mailbox
+            rank = (not is_guess(names.split(path), role), mailbox.total_messages)
+            if role not in ranks or rank > ranks[role]:
+                candidates[role] = path
+                ranks[role] = rank
     return candidates

@@ -7,7 +7,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate, chain
 
+from mailraft.accounts.expiring_roles import (
+    assign_inferred_role,
+    can_expire,
+    is_guess,
+    release_role,
+)
 from mailraft.accounts.retry import write_once
+from mailraft.accounts.special_use import suggest_role
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
 from mailraft.common.pacing import iterate_paced
@@ -196,6 +203,9 @@ async def create(
         folders.subscribed.update(
             accumulate(levels, lambda parent, name: parent + SEPARATOR + name)
         )
+    implied = suggest_role(names.split(path))
+    if can_expire(implied) and role in (implied, MailboxRole.NONE):
+        await release_role(mail, account, implied)
     try:
         if role and await _is_role_taken(mail, account, role):
             raise errors.MailboxRoleExistsError(role.name)
@@ -247,8 +257,15 @@ async def _create_child(
         )
 
     # Few clients send USE with CREATE, but most look for the attributes in LIST.
-    implied = names.infer_role(path)
-    if implied and not role and implied not in folders.path_by_role:
-        with suppress(errors.MailboxRoleExistsError):
-            return await create_with(implied)
-    return await create_with(role)
+    levels = names.split(path)
+    implied = suggest_role(levels)
+    if role or not implied or implied in folders.path_by_role:
+        return await create_with(role)
+    if is_guess(levels, implied):
+        created = await create_with(MailboxRole.NONE)
+        with suppress(errors.MailboxRoleExistsError, errors.MailboxNotFoundError):
+            return await assign_inferred_role(mail, account, created, levels, implied)
+        return created
+    with suppress(errors.MailboxRoleExistsError):
+        return await create_with(implied)
+    return await create_with(MailboxRole.NONE)

@@ -58,9 +58,14 @@ def get_parent(path: str) -> str:
     return path.rpartition(SEPARATOR)[0]
 
 
+def split(path: str) -> tuple[str, ...]:
+    """Return the hierarchy levels of a mailbox name."""
+    return tuple(path.split(SEPARATOR))
+
+
 def infer_role(path: str) -> MailboxRole:
     """Return the special use that a common name such as "Sent Items" implies."""
-    return special_use.infer_role(tuple(path.split(SEPARATOR)))
+    return special_use.infer_role(split(path))
 
 
 def normalize_inbox(name: str) -> str:

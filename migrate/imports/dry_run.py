@@ -90,8 +90,7 @@ class DryRunClient:
     async def create_mailbox(
         self, _account: str, name: str, *, parent_id: str, role: MailboxRole, subscribed: bool
     ) -> Mailbox:
-        if role and any(each.role == int(role) for each in self._mailboxes.values()):
-            raise errors.MailboxRoleExistsError("another mailbox has this role")
+        self._check_role_unused(role)
         mailbox = Mailbox(
             id=next(self._ids),
             name=name,
@@ -108,12 +107,16 @@ class DryRunClient:
         account: str,
         mailbox_id: str,
         *,
+        role: MailboxRole | None = None,
         uid_validity: int | None = None,
         uid_next: int = 0,
         attributes: Mapping[str, str] | None = None,
         **_: Any,
     ) -> Mailbox:
         mailbox = self._mailboxes[mailbox_id]
+        if role is not None:
+            self._check_role_unused(role)
+            mailbox.role = common_pb2.MailboxRole.ValueType(role)
         if uid_validity is not None:
             if mailbox.uid_next > 1:
                 raise errors.MailboxNotEmptyError("the mailbox has already assigned UIDs")
@@ -121,6 +124,10 @@ class DryRunClient:
         mailbox.uid_next = max(mailbox.uid_next, uid_next)
         mailbox.attributes.update(attributes or {})
         return await self.get_mailbox(account, mailbox_id)
+
+    def _check_role_unused(self, role: MailboxRole) -> None:
+        if role and any(each.role == int(role) for each in self._mailboxes.values()):
+            raise errors.MailboxRoleExistsError("another mailbox has this role")
 
     async def delete_mailbox(self, _account: str, _mailbox_id: str) -> None:
         """Do nothing, because this is the last step of an import."""

@@ -100,6 +100,7 @@ class Importer:
         uidls = UidlImport(account, keep_uids=keep_uids)
         reader = _SourceReader(account, self._source, mailboxes, uidls, self._bar)
         await reader.run()
+        await mailboxes.assign_guessed_roles()
         await mailboxes.finish_uids()
         await uidls.save()
         await leftovers.remove_missing(

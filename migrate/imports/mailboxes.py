@@ -9,10 +9,12 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
+from mailraft.accounts.expiring_roles import assign_inferred_role, is_guess
 from mailraft.accounts.shares.private_mailboxes import create_private_mailbox
+from mailraft.accounts.special_use import suggest_role
 from mailraft.client import MailboxRole
 from mailraft.client.paths import split_paths
-from mailraft.migrate.folders import INBOX, infer_role
+from mailraft.migrate.folders import INBOX
 from mailraft.migrate.imports.account import ImportAccount
 from mailraft.migrate.sources.source import SourceFolder
 from mailraft.v1 import mailbox_pb2
@@ -60,6 +62,7 @@ class MailboxMapper:
         self._only = TargetMailbox(SourceFolder(()), only.id, only.uid_next) if only else None
         self._existing: dict[tuple[str, ...], mailbox_pb2.Mailbox] = {}
         self._targets: dict[tuple[str, ...], TargetMailbox] = {}
+        self._guessed_roles: dict[tuple[str, ...], MailboxRole] = {}
         # The whole run uses one value, because every jump makes the account's watchers
         # resynchronize.
         self._modseq_floor = time.time_ns() // 1000
@@ -89,11 +92,34 @@ class MailboxMapper:
             self._account.report.notes.append(
                 f"folder {_format_path(folder)!r} is imported as {'/'.join(path)!r}"
             )
-        role = infer_role(path) if folder.role is None else folder.role
+        role = suggest_role(path) if folder.role is None else folder.role
+        if not folder.is_role_declared:
+            role = self._defer_guess(path, role)
         mailbox = self._existing.get(path) or await self._create(path, role, folder.subscribed)
         await self._update_subscription(folder, mailbox)
         keeps_uids = self._keep_uids and await self._adopt_uid_validity(folder, mailbox)
         self._targets[folder.path] = TargetMailbox(folder, mailbox.id, mailbox.uid_next, keeps_uids)
+
+    def _defer_guess(self, path: tuple[str, ...], role: MailboxRole) -> MailboxRole:
+        """Return the role for a new mailbox. A guess waits, because the real Trash may follow."""
+        if path in self._existing or not is_guess(path, role):
+            return role
+        self._guessed_roles[path] = role
+        return MailboxRole.NONE
+
+    async def assign_guessed_roles(self) -> None:
+        """Give the roles Trash and Junk, if they are unused, to mailboxes with other names."""
+        account = self._account
+        for path in sorted(self._guessed_roles, key=len):
+            role = self._guessed_roles[path]
+            with contextlib.suppress(errors.MailboxRoleExistsError, errors.MailboxNotFoundError):
+                await assign_inferred_role(
+                    self._client, account.name, self._existing[path], path, role
+                )
+                account.report.notes.append(
+                    f"{'/'.join(path)!r} is taken for the {role.name.title()}, but its mail "
+                    "does not expire; see: mailraft mailbox set-expiry"
+                )
 
     async def _update_subscription(
         self, folder: SourceFolder, mailbox: mailbox_pb2.Mailbox
@@ -116,9 +142,10 @@ class MailboxMapper:
         """
         parent_path, parent = path[:-1], ""
         if parent_path:
+            parent_role = self._defer_guess(parent_path, suggest_role(parent_path))
             parent = (
                 self._existing.get(parent_path)
-                or await self._create(parent_path, infer_role(parent_path), True)
+                or await self._create(parent_path, parent_role, True)
             ).id
         try:
             self._existing[path] = await create_private_mailbox(

@@ -163,7 +163,12 @@ class ImapSource:
             # The server gave this role to another folder.
             if role is None and infer_role(path) in declared_roles:
                 role = MailboxRole.NONE
-            folder = SourceFolder(path, role, subscribed=name in subscribed or not subscribed)
+            folder = SourceFolder(
+                path,
+                role,
+                subscribed=name in subscribed or not subscribed,
+                is_role_declared=bool(role),
+            )
             try:
                 yield from self._iter_folder(name, folder)
             except IMAPClientError as error:

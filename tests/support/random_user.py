@@ -35,7 +35,7 @@ async def read_contents(client, account):
             )
             async for each in client.iter_messages(account, mailbox.id)
         ]
-        properties = mailbox.role, mailbox.subscribed, mailbox.retention.max_messages
+        properties = mailbox.role, mailbox.subscribed, mailbox.retention.undelete_window_ms
         contents[names[mailbox.id]] = properties, messages
     listing = client.list_documents(account, "webmail/", with_content=True)
     return contents, {each.name: each.content async for each in listing}
@@ -89,7 +89,8 @@ class RandomUser:
             case 4:
                 await client.update_mailbox(account, mailbox_id, role=rng.choice(_ROLES))
             case 5:
-                retention = mailbox_pb2.Retention(max_messages=rng.choice([0, 1_000]))
+                # A restore deliberately does not bring back the rules that expunge mail.
+                retention = mailbox_pb2.Retention(undelete_window_ms=rng.choice([None, 10**9]))
                 await client.update_mailbox(
                     account, mailbox_id, subscribed=rng.random() < 0.5, retention=retention
                 )

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 
 from mailraft.accounts.copy.documents import DocumentWriter
 from mailraft.accounts.copy.index import CopyIndex
+from mailraft.accounts.copy.mailboxes import limit_expiry
 from mailraft.accounts.copy.matching import MessageHash
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.reconciler import Reconciler
@@ -110,6 +112,8 @@ async def preview_new_account(
 ) -> AccountRestoreResult:
     """Return what a restore would write into an account that does not exist yet."""
     result = AccountRestoreResult(name, len(source.mailboxes))
+    for mailbox in source.mailboxes:
+        result.notes += limit_expiry(deepcopy(mailbox), None, policy)
     for message, _ in source.iter_messages():
         result.messages = result.appended = result.messages + 1
         result.new_bytes += message.size_bytes

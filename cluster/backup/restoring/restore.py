@@ -54,6 +54,7 @@ from mailraft.node.consensus.forcing import count_forced_recoveries
 from mailraft.node.services.convert import to_account, to_attribute_records
 from mailraft.v1 import account_pb2, admin_pb2
 from mailraft.wire import errors, limits, tokens
+from mailraft.wire.expiry import get_default_ages
 from mailraft.wire.slots import SLOTS, compute_slot
 
 __all__ = [
@@ -276,6 +277,7 @@ class AccountRestore:
             keep_later_changes=only_adds,
             requeue=self.requeue,
             is_partial=self.mailbox is not None,
+            default_ages=get_default_ages(self.target.map.policy),
         )
 
     async def _prepare_account(

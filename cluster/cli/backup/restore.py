@@ -228,7 +228,8 @@ async def restore_cluster(
     """
     from mailraft.cluster.backup.format.manifest import list_intact_backups
     from mailraft.cluster.backup.restoring import restore
-    from mailraft.cluster.cli.describe import format_size
+    from mailraft.cluster.cli.describe import format_duration, format_size
+    from mailraft.wire import expiry
 
     start_s = time.monotonic()
     backup_store, cluster_id = await asyncio.to_thread(open_store, store, of, key_file)
@@ -262,6 +263,13 @@ async def restore_cluster(
             "all bodies were restored to the nodes, without the settings of cold storage; to move "
             "them, give every node a bucket and run: mailraft cold enable"
         )
+    for field in expiry.SETTINGS.values():
+        name = field.removesuffix("_ms")
+        if name in changed and (age_ms := getattr(settings, field)):
+            result.notes.append(
+                f"the restored setting {name} lets mail expire after {format_duration(age_ms)}; "
+                f"to keep that mail, run: mailraft settings set {name}=0"
+            )
     line = (
         f"restored shards={result.shards} accounts={result.accounts} messages={result.messages} "
         f"appended={result.appended} kept={result.kept} deleted={result.deleted} "

@@ -12,7 +12,7 @@ from mailraft.client import MailboxRole, paths
 from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.cli.describe import format_duration
 from mailraft.cluster.cli.mail.account import AccountArgument
-from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.quantities import parse_duration_argument
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import ClusterError, SettingsError
@@ -144,8 +144,12 @@ async def rename(
 ) -> None:
     """Rename a mailbox, or move it with its children to another parent.
 
+    A renamed Trash or Junk stops expiring, unless the new name stands for the same special use.
+
     Example: mailraft mailbox rename alice Work Archive/Work
     """
+    from mailraft.accounts.expiring_roles import exempt_renamed, rename_ends_expiry
+
     mailboxes = await session.client.list_mailboxes(account)
     source = paths.find(mailboxes, mailbox)
     before = paths.build_paths(mailboxes)[source.id]
@@ -161,6 +165,11 @@ async def rename(
         )
         mailboxes = [after if each.id == after.id else each for each in mailboxes]
         path = paths.build_paths(mailboxes)[after.id]
+    levels = tuple(path.split(paths.SEPARATOR))
+    if path != before and rename_ends_expiry(source, levels):
+        if not dry_run:
+            await exempt_renamed(session.client, account, source, levels)
+        print_warnings([f"mail in {path} does not expire; see: mailraft mailbox set-expiry"])
     session.print_result(f"renamed {account} {before}→{path}", _to_json(source, path), dry=dry_run)
 
 

@@ -225,6 +225,8 @@ async def set_(
 
     Example: mailraft settings set replace_after=30m concurrent_moves=4
     """
+    from mailraft.cluster.cli.operate.expiry_warnings import warn_of_unusual_mailboxes
+
     requested = admin_pb2.Settings()
     fields = []
     for change in changes:
@@ -235,6 +237,7 @@ async def set_(
         except ValueError as error:
             raise SettingsError(f"invalid value for {name}: {error}, not {text!r}") from None
         fields.append(setting.field)
+    await warn_of_unusual_mailboxes(session, requested)
     before = await session.operator.settings()
     requested.etag = before.etag  # Fail if someone else changes the settings concurrently.
     after = await session.operator.change_settings(requested, fields, validate=dry_run)

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from mailraft.accounts.expiring_roles import assign_inferred_role, exempt_renamed
 from mailraft.accounts.retry import write_once
+from mailraft.accounts.special_use import suggest_role
 from mailraft.client import MailboxRole, MailraftError, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.common.pacing import Pacer, iterate_paced
@@ -108,6 +110,7 @@ async def _handle_rename(connection: ImapConnection, command: c.RenameCommand) -
     )
     name = target.rpartition(SEPARATOR)[2]
     await write_once(mail.update_mailbox, account, mailbox.id, name=name, parent_id=parent_id)
+    await exempt_renamed(mail, account, mailbox, names.split(target))
     await _update_special_use(connection, account_folders, mailbox, source, target)
     subscribed = [
         path async for path in iterate_paced(account_folders.subscribed) if _is_within(path, source)
@@ -148,19 +151,18 @@ async def _update_special_use(
     Clients delete a mailbox by moving it to the trash. If it kept its use, they would go on saving
     sent mail there, and that mail would be lost when the trash is emptied.
     """
-    roles: dict[str, MailboxRole] = {}
-    implied = names.infer_role(target)
+    mail = connection.personal.mail
+    account = connection.account
+    implied = suggest_role(names.split(target))
     if _is_in_trash(before, target):
         for path in before.path_by_role.values():
             if _is_within(path, source):
-                roles[before.by_path[path].id] = MailboxRole.NONE
+                moved = before.by_path[path]
+                with suppress(errors.MailboxNotFoundError):
+                    await write_once(mail.update_mailbox, account, moved.id, role=MailboxRole.NONE)
     elif implied and implied not in before.path_by_role and not mailbox.role:
-        roles[mailbox.id] = implied
-    for mailbox_id, role in roles.items():
         with suppress(errors.MailboxRoleExistsError, errors.MailboxNotFoundError):
-            await write_once(
-                connection.personal.mail.update_mailbox, connection.account, mailbox_id, role=role
-            )
+            await assign_inferred_role(mail, account, mailbox, names.split(target), implied)
 
 
 def _is_in_trash(account_folders: folders.MailboxTree, path: str) -> bool:

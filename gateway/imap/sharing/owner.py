@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 
+from mailraft.accounts.expiring_roles import exempt_renamed
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares.received import SharedAccount, UserShares
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
@@ -71,6 +72,8 @@ class SharedContext(AccountContext):
         await write_once(
             self.mail.update_mailbox, self.account, mailbox.id, name=name, parent_id=parent_id
         )
+        # A grantee may not change an age, but the store has just permitted the rename.
+        await exempt_renamed(self.unrestricted, self.account, mailbox, names.split(path))
 
     async def _prepare_parent(self, path: str) -> str:
         """Create the missing superiors of a new name, and return the id of its parent."""

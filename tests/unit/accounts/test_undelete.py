@@ -255,3 +255,17 @@ def test_a_name_is_forgotten_after_the_window(user):
     user.node.run_maintenance()
     view = user.node._node._store.view(SHARD)
     assert not list(mailbox_tombstones.scan(view, account_key_prefix(user.name), 0))
+
+
+def test_an_undeleted_mailbox_does_not_expire(user):
+    """The age of a deleted mailbox stays off, and that of an existing one is named."""
+    rule = Retention(expunge_after_ms=86_400_000)
+    for name in ("News", "Lists"):
+        user.create(name, "a")
+        user.call("update_mailbox", user.find(name), retention=rule)
+        user.delete(name)
+    assert "expiry of 'News' after 1d is not restored" in user.undelete("News").warnings[0]
+    assert not user.call("find_mailbox", "News").retention.expunge_after_ms
+    user.create("Lists")
+    user.call("update_mailbox", user.find("Lists"), retention=rule)
+    assert "expires after 1d" in user.plan("Lists").warnings[0]

@@ -23,6 +23,7 @@ from tests.unit.migrate.test_reading import (
 )
 from tests.unit.node.services.test_node import ALICE, BOB, start_fake_node
 
+from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.cluster.errors import SettingsError
 from mailraft.migrate.files import ExportFormat
@@ -345,3 +346,26 @@ async def test_incomplete_export_is_reported(client: AsyncClient, tmp_path: Path
     next((tmp_path / "out").rglob("*.eml")).unlink()
     [problem] = (await run(client, tmp_path / "out")).skipped
     assert "but missing" in problem
+
+
+@pytest.mark.parametrize(
+    ("folders", "is_exempt"),
+    [
+        (["Deleted Items", "INBOX.Spam", "Junk", "Trash"], {"Junk": False, "Trash": False}),
+        (["Bin", "Werbung"], {}),
+        (["Papierkorb.2025", "Spam"], {"Papierkorb": True, "Spam": True}),
+    ],
+)
+async def test_a_guessed_role_does_not_expire(tmp_path, folders, is_exempt) -> None:
+    """Trash and Junk win in any order, and other names get their roles with an exemption."""
+    for each in folders:
+        deliver(tmp_path / "Maildir" / f".{each}" / "cur", NAME.format(1, 1), each)
+    async with (
+        run_single_node(tmp_path / "node") as node,
+        AsyncClient(node, insecure=True) as client,
+    ):
+        await client.create_account(ALICE)
+        report = await run(client, tmp_path / "Maildir")
+        _, *mailboxes = await client.list_mailboxes(ALICE)
+    assert {e.name: e.retention.ignore_default for e in mailboxes if e.role} == is_exempt
+    assert len(report.notes) == sum(is_exempt.values())

@@ -10,6 +10,7 @@ import pytest
 from imap_gateway import run_single_node
 from intercepted_calls import Killed, intercept_calls, kill_at_call
 from mailraft.accounts.copy import messages
+from mailraft.accounts.expiry import list_expiry, set_expiry
 from mailraft.client import AsyncClient
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
@@ -222,3 +223,33 @@ async def test_random_accounts_and_kills(client, back_up, monkeypatch, seed):
         await restore(keep_new=seed % 2 == 1)
     await restore_with_kills()
     assert ignore_order(await read_contents(client, "anna")) == ignore_order(expected)
+
+
+async def test_a_restore_turns_no_expiry_on(client, back_up):
+    """Ages return only with a whole account, and the dry run has the same notes on them."""
+
+    async def read_ages(account):
+        return {
+            e.path: e.effective_ms for e in await list_expiry(client, account) if e.effective_ms
+        }
+
+    async def count_notes(**options):
+        predicted = (await restore(dry_run=True, **options)).notes
+        notes = [each for each in (await restore(**options)).notes if "expir" in each]
+        assert notes == [each for each in predicted if "expir" in each]
+        return len(notes)
+
+    week_ms = 7 * 86_400_000
+    news = await client.create_mailbox("anna", "News")
+    for each in ("INBOX", news.id):
+        await set_expiry(client, "anna", each, week_ms)
+    await client.create_account("bob")
+    await client.append("bob", [b"Subject: old\r\n\r\n"], "INBOX")
+    restore = await back_up()
+    await set_expiry(client, "anna", "INBOX", 0)
+    await client.delete_mailbox("anna", news.id)
+    assert await count_notes() == await count_notes(into="bob") == 2
+    assert await read_ages("anna") == await read_ages("bob") == {}
+    await client.delete_account("anna")
+    assert await count_notes() == 2
+    assert await read_ages("anna") == {"INBOX": week_ms, "News": week_ms}
