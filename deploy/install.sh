@@ -16,6 +16,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 fail() { echo "error: $*" >&2; exit 2; }
+[ -n "$folder" ] || fail "name a directory for the program, such as /opt/mailraft"
 works() { "$folder/bin/python" -I -c 'import pip, tomllib' 2>/dev/null; }
 find_interpreter() { "$1" -I -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
 
@@ -60,6 +61,10 @@ fi
 # An unknown extra must be refused before anything is deleted.
 "$python" tools/lock_entries.py setuptools wheel > "$work/build.txt"
 "$python" tools/lock_entries.py --extras "$@" > "$work/runtime.txt"
+if grep -q '^rocksdict==' "$work/runtime.txt"; then
+    "$python" -I -c 'import sys; sys.exit(sys.version_info >= (3, 15))' ||
+        fail "a storage node needs Python 3.11 to 3.14, for which RocksDB has wheels; $advice"
+fi
 if [ -f "$folder/pyvenv.cfg" ]; then
     if ! works || [ "$(find_interpreter "$folder/bin/python")" != "$interpreter" ]; then
         # The venv module would keep the links to the previous interpreter.

@@ -164,11 +164,22 @@ def _read_referenced_files(
                 f"a setting refers to {name}, which is not in {directory.path}",
                 "put it there, or use its absolute path on the hosts",
             )
-        for file in sorted(source.rglob("*")) if file_status.is_directory(source) else [source]:
-            if not file_status.is_directory(file):
-                target = f"{installed_in}/{file.relative_to(directory.path)}"
-                contents[target] = _read_own_file(file, directory)
+        for file in _list_files(source):
+            target = f"{installed_in}/{file.relative_to(directory.path)}"
+            contents[target] = _read_own_file(file, directory)
     return contents
+
+
+def _list_files(path: Path) -> list[Path]:
+    """Return a file, or the files below a directory. Unlike rglob, fail if one is unreadable."""
+    if not file_status.is_directory(path):
+        return [path]
+    files = []
+    for each in sorted(path.iterdir()):
+        # A link to a directory could form a loop.
+        if not (file_status.is_symlink(each) and file_status.is_directory(each)):
+            files += _list_files(each)
+    return files
 
 
 def _read_own_file(path: Path, directory: SetupDirectory) -> bytes:

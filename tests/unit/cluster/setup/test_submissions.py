@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import sys
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from mailraft.cluster.setup.installer.archive import Bundle
 from mailraft.cluster.setup.installer.errors import InstallError
 from setup_runs import Administrator, name_hosts
 from simulated_host import POSTCONF, Interruption, SimulatedHost, install, make_bundle
+from tidy import ROOT
 
 needs_postconf = pytest.mark.skipif(not POSTCONF.exists(), reason="Postfix is not installed")
 IMPLICIT_TLS = {"syslog_name": "postfix/submissions", "smtpd_tls_wrappermode": "yes"}
@@ -52,6 +54,13 @@ def test_only_a_new_description_opens_the_port(
     admin.setup("--unset=submissions")
     assert "submissions/inet" not in admin.open_bundle("mail1").manifest.to_json()
     assert " 465 " not in admin.run("domain", "dns", "example.org").stdout
+
+
+def test_the_guide_lists_the_overrides_of_a_bundle(bundle: Bundle) -> None:
+    """An installation by hand gets the same restrictions on the port."""
+    text = (ROOT / "docs/install-by-hand.md").read_text("utf-8")
+    documented = dict(re.findall(r"(submissions?/inet/\w+)=(\S+)", text))
+    assert documented == bundle.manifest.postfix_overrides
 
 
 @needs_postconf
