@@ -16,6 +16,7 @@ from mailraft.gateway.filtering.addresses import UserAddresses
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
 from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.filtering.out_of_office import has_reply
 from mailraft.gateway.filtering.plan import ReceivedMessage
 from mailraft.gateway.filtering.script_cache import has_scripts
 from mailraft.gateway.outgoing.outbox import Outbox
@@ -47,9 +48,9 @@ class MailFilter:
         self._resources.scheduler.close()
 
     def applies_to(self, account: account_pb2.Account, message: ReceivedMessage) -> bool:
-        """Return whether any script may affect a delivery. This needs no call to the store."""
+        """Return whether a script or a reply may affect a delivery, without calling the store."""
         current = self._global_scripts.current
-        if current.has_own_scripts or has_scripts(account):
+        if current.has_own_scripts or has_scripts(account) or has_reply(account):
             return True
         return current.files_spam and message.may_be_spam
 
