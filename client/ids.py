@@ -62,7 +62,16 @@ def derive_step_id(first: bytes, number: int) -> bytes:
     """
     if not number:
         return first
-    digest = hashlib.sha256(first + number.to_bytes(4)).digest()
+    return _derive_id(first, number.to_bytes(4))
+
+
+def derive_named_id(first: bytes, name: str) -> bytes:
+    """Return a request id like `derive_step_id`, for a step that a name identifies."""
+    return _derive_id(first, b"name " + name.encode())
+
+
+def _derive_id(first: bytes, step: bytes) -> bytes:
+    digest = hashlib.sha256(first + step).digest()
     return _make_uuid7(
         int.from_bytes(first[:6]), int.from_bytes(digest) & ((1 << _RANDOM_BITS) - 1)
     )

@@ -67,6 +67,10 @@ class Context:
     # not exist. The ScriptError of a script that does not compile becomes the error of the run.
     load_script: Callable[[str, bool], Script | None] = lambda _name, _is_global: None
     list_mailboxes: Callable[[], Sequence[MailboxInfo]] = lambda: (MailboxInfo("INBOX"),)
+    # Return whether a name or an id that is not listed is that of another owner's mailbox, into
+    # which the user may file (RFC 5490 section 3.1).
+    is_shared_mailbox: Callable[[str], bool] = field(default=lambda _name: False, kw_only=True)
+    is_shared_mailbox_id: Callable[[str], bool] = field(default=lambda _id: False, kw_only=True)
     # Return whether an earlier delivery recorded the key of a MarkDuplicate that is still valid.
     is_duplicate: Callable[[str], bool] = lambda _key: False
     # Return the CPU time of this thread in seconds, as `time.thread_time` does.

@@ -8,20 +8,24 @@ from typing import NamedTuple
 from mailraft.accounts.addresses.resolver import LocalRecipient
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
+from mailraft.gateway.filtering.mailboxes import MailboxUnavailableError
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.scheduler import MessageViews
 from mailraft.sieve import Message, Result, Script, Store
+from mailraft.sieve.errors import quote
 
 
 class DryRun(NamedTuple):
     """The result of the scripts, and its Store actions whose mailboxes do not exist.
 
     `script_name` is the name of the personal script, and is None if the account has no active one.
+    `refusals` state why a delivery would keep the message instead of filing it.
     """
 
     result: Result
     missing_mailboxes: Sequence[Store]
     script_name: str | None
+    refusals: Sequence[str] = ()
 
 
 def guess_envelope(raw: bytes) -> tuple[str, str]:
@@ -60,5 +64,18 @@ async def evaluate_message(
     finally:
         resources.scheduler.close()
     stores = (action for action in result.actions if isinstance(action, Store))
-    missing = [action for action in stores if await evaluation.mailboxes.find(action) is None]
-    return DryRun(result, missing, evaluation.user_script.name if evaluation.user_script else None)
+    missing = []
+    refusals = []
+    for action in stores:
+        if mailbox := await evaluation.mailboxes.find(action):
+            if not mailbox.accepts_mail:
+                refusals.append(mailbox.describe_refusal())
+            continue
+        missing.append(action)
+        try:
+            if action.create or evaluation.options.mailbox_autocreate:
+                await evaluation.mailboxes.check_creation(action)
+        except MailboxUnavailableError as error:
+            refusals.append(f"the mailbox {quote(action.mailbox)} cannot be created: {error}")
+    script_name = evaluation.user_script.name if evaluation.user_script else None
+    return DryRun(result, missing, script_name, refusals)

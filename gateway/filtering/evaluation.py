@@ -15,6 +15,8 @@ from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.out_of_office import OutOfOfficeCache, add_reply
 from mailraft.gateway.filtering.scheduler import Clock, MessageViews, ScriptScheduler
 from mailraft.gateway.filtering.script_cache import CompileBudget, ScriptCache
+from mailraft.gateway.filtering.shared_mailboxes import is_shared_id
+from mailraft.gateway.mailboxes.shared_names import has_shared_form
 from mailraft.sieve import (
     Context,
     Envelope,
@@ -102,6 +104,7 @@ class Evaluation:
         self._used_bytes: dict[str, int] = {}
         self._personal: dict[str, Script | None] | None = None
         self._abandoned_cpu_time_s = 0.0
+        self._accepting: dict[Store, bool] = {}
 
     async def run(self, user_script: Script | None = None) -> Result:
         """Return the actions of all scripts, and the out-of-office reply for a new message.
@@ -168,6 +171,8 @@ class Evaluation:
             used_cpu_time_s=self._budget.used_cpu_time_s,
             load_script=self._get_script,
             list_mailboxes=self._get_mailboxes,
+            is_shared_mailbox=self._is_shared_mailbox,
+            is_shared_mailbox_id=self._is_shared_mailbox_id,
             is_duplicate=self._is_duplicate,
             cpu_clock=clock,
             before_slow_operation=lambda: self._views.require_worker(message),
@@ -200,6 +205,17 @@ class Evaluation:
             raise _MissingDataError(self.mailboxes.reload)
         return self.mailboxes.listing
 
+    def _is_shared_mailbox(self, name: str) -> bool:
+        return has_shared_form(name) and self._accepts_mail(Store(name))
+
+    def _is_shared_mailbox_id(self, mailbox_id: str) -> bool:
+        return is_shared_id(mailbox_id) and self._accepts_mail(Store("", mailbox_id=mailbox_id))
+
+    def _accepts_mail(self, action: Store) -> bool:
+        if action not in self._accepting:
+            raise _MissingDataError(lambda: self._fetch_mailbox(action))
+        return self._accepting[action]
+
     def _is_duplicate(self, key: str) -> bool:
         if self._stored_flags is not None:
             return False
@@ -207,6 +223,10 @@ class Evaluation:
         if found is None:
             raise _MissingDataError(lambda: self.memory.contains(DUPLICATE, key))
         return found
+
+    async def _fetch_mailbox(self, action: Store) -> None:
+        mailbox = await self.mailboxes.find(action)
+        self._accepting[action] = mailbox is not None and mailbox.accepts_mail
 
     async def _fetch_script(self, name: str) -> None:
         cache = self._resources.scripts

@@ -8,6 +8,8 @@ recipients. Anything else uses AppendMessages, or WriteDocuments if no copy is s
 a refusal are writes too, because a retry could otherwise be stored after a change of the script. A
 refusal also writes `sieve/rejected/ID`, from which a retry gets the same reply.
 
+Copies for shared mailboxes precede that write, as `shared_delivery` describes.
+
 The memory of `vacation`, `duplicate` and redirects is written conditionally. Of two concurrent
 deliveries, one fails its precondition and runs its scripts again, so no lock is needed.
 """
@@ -30,6 +32,7 @@ from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.filtering.action_log import ActionLog
 from mailraft.gateway.filtering.addresses import UserAddresses
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient
+from mailraft.gateway.filtering.mailboxes import MailboxUnavailableError
 from mailraft.gateway.filtering.plan import (
     DUPLICATE,
     DeliveryPlan,
@@ -38,6 +41,7 @@ from mailraft.gateway.filtering.plan import (
     Rejection,
 )
 from mailraft.gateway.filtering.planning import NOT_FINALIZED, Obstacles, Planner
+from mailraft.gateway.filtering.shared_delivery import SharedDelivery
 from mailraft.gateway.outgoing.outbox import Outbox
 from mailraft.sieve import Result, ScriptError, Store
 from mailraft.wire import limits
@@ -79,6 +83,7 @@ class FilteredDelivery:
         self._plan, self._obstacles = DeliveryPlan(), Obstacles()
         self._fallback_cause = ""  # If this is set, the message is kept whatever the scripts say.
         self._attempts = 0
+        self._shared_targets: set[object] = set()  # These shared mailboxes have their copy.
         self._blob_ids: dict[bytes | None, str] = {}
 
     async def prepare(self) -> Recipient | None:
@@ -88,7 +93,7 @@ class FilteredDelivery:
         """
         await self._build_plan()
         plan, account = self._plan, self._account
-        if len(plan.copies) != 1 or plan.documents:
+        if len(plan.copies) != 1 or plan.documents or plan.shared_copies:
             return None
         mailbox, keywords, deleted, header = plan.copies[0]
         if deleted or header is not None or len(self._message.content) > limits.UPLOAD_ABOVE_BYTES:
@@ -101,6 +106,8 @@ class FilteredDelivery:
         """Finish the delivery, given the receipt for the Recipient that `prepare` returned."""
         while True:
             try:
+                if self._plan.shared_copies:
+                    await self._write_shared_copies()
                 modseq = await self._write() if receipt is None else _get_modseq(receipt)
             except errors.MailraftError as error:
                 await self._recover(error)
@@ -182,6 +189,39 @@ class FilteredDelivery:
     async def _discard_queue_entries(self) -> None:
         for entry in self._plan.queue_entries:
             await self._outbox.queue.discard(entry)
+
+    async def _write_shared_copies(self) -> None:
+        """Write the copies for other owners, and plan again without each one that is refused."""
+        account_id = self._account.account_id
+        # The scripts or the rights may have changed since an attempt that was completed.
+        await require_uncommitted(self._client, account_id, self._message.request_id)
+        self._check_own_quota()
+        delivery = SharedDelivery(self._message, account_id, self._budget)
+        while pending := [
+            each
+            for each in self._plan.shared_copies
+            if each.mailbox.target not in self._shared_targets
+        ]:
+            mailbox = pending[0].mailbox
+            assert mailbox.shared is not None
+            try:
+                await delivery.store(pending[0], mailbox.shared)
+            except MailboxUnavailableError as error:
+                self._obstacles.shared_refusals[mailbox.target] = str(error)
+                await self._discard_queue_entries()
+                await self._build_plan()
+            else:
+                self._shared_targets.add(mailbox.target)
+
+    def _check_own_quota(self) -> None:
+        """Raise OverQuotaError early, so that no other owner receives a message that may bounce."""
+        if not (count := len(self._plan.copies)):
+            return
+        quota = self._account.quota
+        usage = self._account.usage
+        needed_bytes = usage.bytes + count * len(self._message.content) - self._grace_bytes
+        if 0 < quota.max_bytes < needed_bytes or 0 < quota.max_messages < usage.messages + count:
+            raise errors.OverQuotaError("the recipient's own copy does not fit into the quota")
 
     async def _write(self) -> int:
         """Commit the plan, and return the MODSEQ of its messages, or 0 if it stores none."""

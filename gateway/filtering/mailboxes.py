@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final, NamedTuple
 
 from cachetools import LRUCache
@@ -19,12 +20,18 @@ from mailraft.accounts.keywords import KeywordSpellings
 from mailraft.client import AsyncClient, Consistency, MailboxRole, errors
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
 from mailraft.common.pacing import iterate_paced
-from mailraft.gateway.mailboxes import folders, names
+from mailraft.gateway.filtering.shared_mailboxes import (
+    SharedMailbox,
+    SharedMailboxFinder,
+    is_shared_id,
+)
+from mailraft.gateway.mailboxes import folders, names, shared_names
 from mailraft.gateway.mailboxes.imap_errors import NoError
 from mailraft.gateway.mailboxes.names import normalize_inbox
 from mailraft.mime import utf7
 from mailraft.sieve.actions import Store
 from mailraft.sieve.context import MailboxInfo
+from mailraft.sieve.errors import quote
 from mailraft.v1 import account_pb2
 
 CACHED_MAILBOXES_MAX: Final = 100_000
@@ -37,17 +44,31 @@ PATH_MAX_CHARS: Final = LEVELS_MAX * (names.LEVEL_MAX_BYTES + 1)
 
 
 class MailboxRef(NamedTuple):
-    """A mailbox under its IMAP name. `target` is the id or the role that a write refers to."""
+    """A mailbox under its IMAP name. `target` is the id or the role that a write refers to.
+
+    The mailbox of another owner has `shared`. Its `target` is not valid in any account.
+    """
 
     path: str
     target: str | MailboxRole
+    shared: SharedMailbox | None = None
+
+    @property
+    def accepts_mail(self) -> bool:
+        """Whether the user has the right to insert messages."""
+        return self.shared is None or "i" in self.shared.rights
+
+    def describe_refusal(self, cause: str = "") -> str:
+        """Return the error for a shared mailbox. By default, the cause is a missing right."""
+        cause = cause or 'the right "i" (insert) is missing'
+        return f"the message cannot be filed into {quote(self.path)}: {cause}"
 
 
 INBOX: Final = MailboxRef(folders.INBOX, MailboxRole.INBOX)
 
 
 class MailboxUnavailableError(Exception):
-    """A mailbox cannot be created. The text of the error states the cause."""
+    """A mailbox cannot be created or written. The text of the error states the cause."""
 
 
 @dataclass(slots=True)
@@ -105,13 +126,15 @@ class MailboxCache:
 
 
 class AccountMailboxes:
-    """The mailboxes of one account during one delivery."""
+    """The mailboxes of one account during one delivery, and those that are shared with it."""
 
     def __init__(
         self, client: AsyncClient, cache: MailboxCache, account: account_pb2.Account
     ) -> None:
         self._client, self._cache, self._account = client, cache, account
         self._known = cache.get(account) or _KnownMailboxes(account.highest_modseq)
+        self._finder = SharedMailboxFinder(client, account)
+        self._shared: dict[str, MailboxRef | None] = {}
 
     @property
     def listing(self) -> Sequence[MailboxInfo] | None:
@@ -136,8 +159,14 @@ class AccountMailboxes:
         """Record the MODSEQ of this delivery, so that it does not invalidate the cache."""
         self._cache.record_delivery(self._account, modseq)
 
-    async def register_spellings(self, keywords: Iterable[str]) -> None:
+    async def register_spellings(
+        self, keywords: Iterable[str], mailbox: MailboxRef = INBOX
+    ) -> None:
         """Store the letter case of keywords in the INBOX, as an IMAP command would."""
+        if mailbox.shared is not None:
+            owner = mailbox.shared.owner
+            await KeywordSpellings(owner.unrestricted, owner.account_id).register(keywords)
+            return
         account, cached = self._account, self._cache.spellings
         keys = [(account.account_id, account.incarnation, each) for each in keywords]
         if new := [key for key in keys if not cached.get(key)]:
@@ -158,6 +187,10 @@ class AccountMailboxes:
     async def find(self, action: Store) -> MailboxRef | None:
         """Return the mailbox that an action selects, or None if it does not exist."""
         path = normalize_inbox(action.mailbox[:PATH_MAX_CHARS])
+        if is_shared_id(action.mailbox_id):
+            shared = await self._finder.find_by_id(action.mailbox_id)
+            if shared is not None:
+                return MailboxRef(path, shared.qualified_id, shared)
         if ref := await self._find_by_path(action, path):
             return ref
         # By default, Roundcube writes names in modified UTF-7, although Sieve uses UTF-8.
@@ -176,7 +209,40 @@ class AccountMailboxes:
             await self.reload()
         return any(self._known.by_special_use.get(each) == ref for each in uses)
 
+    def describe_missing(self, action: Store) -> str:
+        """Return the error for an action whose mailbox `find` has not found."""
+        alternative = (
+            ", or is not shared with the user" if self._is_reserved(action.mailbox) else ""
+        )
+        return f"the mailbox {quote(action.mailbox)} does not exist{alternative}"
+
     async def _find_by_path(self, action: Store, path: str) -> MailboxRef | None:
+        if ref := await self._find_personal(action, path):
+            return ref
+        if not shared_names.has_shared_form(path) or not self._is_reserved(path):
+            return None
+        _, owner_id, name = shared_names.split_name(path)
+        # A team's own script, or a global one, may use the name that the members see.
+        if owner_id == self._account.account_id:
+            return await self._find_personal(action, name)
+        if path not in self._shared:
+            shared = await self._finder.find(owner_id, name)
+            self._shared[path] = MailboxRef(path, shared.qualified_id, shared) if shared else None
+        return self._shared[path]
+
+    def _is_reserved(self, path: str) -> bool:
+        """Return whether a name is in the shared namespace. This needs the listing.
+
+        As in IMAP, a personal mailbox and the names below it take precedence, so that no grant can
+        divert the mail that a user files there.
+        """
+        if not shared_names.has_root(path):
+            return False
+        lineage = accumulate(path.split(SEPARATOR, LEVELS_MAX), lambda a, b: a + SEPARATOR + b)
+        return not any(each in self._known.by_path for each in lineage)
+
+    async def _find_personal(self, action: Store, path: str) -> MailboxRef | None:
+        """Return a mailbox of the account. If there is none, all mailboxes have been listed."""
         if self.listing is None and (action.mailbox_id or action.special_use):
             await self.reload()
         if (ref := self._known.find(action, path)) or self.listing is not None:
@@ -201,20 +267,48 @@ class AccountMailboxes:
         self._cache.put(self._account, self._known)
         return ref
 
+    async def check_creation(self, action: Store) -> None:
+        """Raise MailboxUnavailableError if the name or the rights rule out a missing mailbox."""
+        try:
+            owner_id, path = await self._locate_new(normalize_inbox(action.mailbox))
+            names.validate(path)
+            if owner_id != self._account.account_id:
+                await self._finder.create(owner_id, path, dry_run=True)
+        except NoError as error:
+            raise MailboxUnavailableError(_format_cause(error)) from None
+
+    async def _locate_new(self, path: str) -> tuple[str, str]:
+        """Return the owner and the path of a new mailbox. Raises NoError for a reserved name."""
+        owner_id = self._account.account_id
+        if self._is_reserved(path) and shared_names.has_shared_form(path):
+            _, owner_id, path = shared_names.split_name(path)
+        # A personal mailbox with the name of the root would rename all shared mailboxes.
+        is_root = owner_id == self._account.account_id and self._is_reserved(path)
+        if is_root and await self._finder.has_shares():
+            raise NoError("The name is reserved for shared mailboxes", "NOPERM")
+        return owner_id, path
+
     async def create(self, action: Store, *, subscribe: bool = True) -> MailboxRef:
         """Create the mailbox of an action, or raise MailboxUnavailableError."""
         role = folders.ROLES.get(action.special_use.lower(), MailboxRole.NONE)
         path, cause = normalize_inbox(action.mailbox), "it was deleted at the same time"
         try:
-            await folders.create(
-                self._client, self._account.account_id, path, role, subscribe=subscribe
-            )
+            owner_id, path = await self._locate_new(path)
+            if owner_id == self._account.account_id:
+                await folders.create(self._client, owner_id, path, role, subscribe=subscribe)
+            else:
+                await self._finder.create(owner_id, path)
         except NoError as error:
-            cause = error.text[:1].lower() + error.text[1:]
+            cause = _format_cause(error)
         except (errors.AlreadyExistsError, errors.LimitReachedError, errors.BadFieldError) as error:
             cause = str(error)
         # A failure does not matter if a concurrent delivery has created the mailbox.
+        self._shared.clear()
         await self.reload()
         if ref := await self.find(action):
             return ref
         raise MailboxUnavailableError(cause)
+
+
+def _format_cause(error: NoError) -> str:
+    return error.text[:1].lower() + error.text[1:]

@@ -105,10 +105,12 @@ class ActionRecord(NamedTuple):
 class DeliveryPlan:
     """Everything that a delivery does. `copies` and `documents` are committed atomically.
 
+    `shared_copies` go to the mailboxes of other owners, and are written before them.
     If `is_recorded` is false, the delivery writes nothing, not even its request id.
     """
 
     copies: list[Copy] = field(default_factory=list)
+    shared_copies: list[Copy] = field(default_factory=list)
     documents: list[DocumentChange] = field(default_factory=list)
     queue_entries: list[PreparedEntry] = field(default_factory=list)
     rejection: Rejection | None = None
@@ -118,8 +120,8 @@ class DeliveryPlan:
 
     def summarize(self) -> Disposition:
         """Return the outcome of the plan. A stored copy takes precedence over other actions."""
-        if self.copies:
-            return Disposition("delivered", tuple(each.mailbox.path for each in self.copies))
+        if copies := self.copies + self.shared_copies:
+            return Disposition("delivered", tuple(each.mailbox.path for each in copies))
         actions = {each.action for each in self.actions}
         if "redirect" in actions:
             return Disposition("redirected")

@@ -72,6 +72,8 @@ class Obstacles:
     # If this is not empty, it states why no document can be written.
     no_documents: str = ""
     full_collections: set[str] = field(default_factory=set)
+    # These are the causes for which shared mailboxes have refused the message, by their targets.
+    shared_refusals: dict[object, str] = field(default_factory=dict)
 
     def find(self, *collections: str) -> str:
         """Return the reason why one of the collections cannot be written, or ""."""
@@ -140,11 +142,13 @@ class Planner:
 
     async def _finish(self) -> None:
         plan = self.plan
-        plan.copies = list(self._copies.values())
-        for copy in plan.copies:
+        copies = list(self._copies.values())
+        plan.copies = [each for each in copies if not each.mailbox.shared]
+        plan.shared_copies = [each for each in copies if each.mailbox.shared]
+        for copy in copies:
             is_keep = copy.mailbox.target == self._recipient.default_mailbox.target
             plan.actions.append(ActionRecord("keep" if is_keep else "fileinto", copy.mailbox.path))
-        if not plan.copies and not any(each.action in _DISPOSITIONS for each in plan.actions):
+        if not copies and not any(each.action in _DISPOSITIONS for each in plan.actions):
             plan.actions.append(ActionRecord("discard"))
         if plan.failures:
             plan.copies = [self._mark_failure(copy) for copy in plan.copies]
@@ -191,14 +195,22 @@ class Planner:
 
     async def _plan_store(self, action: Store, *, is_only_store: bool) -> None:
         mailbox = await self._find_mailbox(action, is_only_store=is_only_store)
+        refusal = self._obstacles.shared_refusals.get(mailbox.target, "")
+        if refusal or not mailbox.accepts_mail:
+            self._fail(mailbox.describe_refusal(refusal))
+            # The flags were meant for the other mailbox, and \Seen would hide the kept message.
+            self._add_copy(Copy(self._recipient.default_mailbox, header=action.header))
+            return
         if not action.flags:
             self._add_copy(Copy(mailbox, header=action.header))
             return
         # RFC 5232 section 5 requires that flags which cannot be stored are ignored.
         valid = [each for each in action.flags if _is_storable(each)]
+        if mailbox.shared:
+            valid = flags.select_permitted(valid, mailbox.shared.rights)
         del valid[limits.KEYWORDS_PER_MESSAGE_MAX :]
         keywords, deleted = flags.to_keywords(valid)
-        await self._evaluation.mailboxes.register_spellings(flags.select_keywords(valid))
+        await self._evaluation.mailboxes.register_spellings(flags.select_keywords(valid), mailbox)
         self._add_copy(Copy(mailbox, tuple(keywords), deleted, action.header))
 
     def _add_copy(self, copy: Copy) -> None:
@@ -221,7 +233,7 @@ class Planner:
             return mailbox
         options = self._evaluation.options
         if not action.create and not options.mailbox_autocreate:
-            self._fail(f"the mailbox {quote(action.mailbox)} does not exist")
+            self._fail(mailboxes.describe_missing(action))
             return default
         await require_uncommitted(self._client, self._account.account_id, self._message.request_id)
         try:

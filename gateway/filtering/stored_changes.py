@@ -50,8 +50,11 @@ class MessageChange:
 class StoredCopyIndex:
     """The messages of the mailboxes that receive copies, by content. It is kept on disk."""
 
-    def __init__(self, client: AsyncClient, account_id: str) -> None:
+    def __init__(
+        self, client: AsyncClient, account_id: str, *, is_other_account: bool = False
+    ) -> None:
         self._client, self._account_id = client, account_id
+        self._identify = _identify_across_accounts if is_other_account else _identify
         self._listed: set[object] = set()
         self._db = sqlite3.connect("")  # SQLite deletes this database when it is closed.
         self._db.execute("CREATE TABLE copy (box, key, id, keywords, PRIMARY KEY (box, key))")
@@ -77,11 +80,16 @@ class StoredCopyIndex:
             ):
                 # A copy with \Deleted is about to disappear, so it cannot replace a new one.
                 if not any(membership.deleted for membership in each.memberships):
-                    row = str(mailbox.target), _identify(each), each.id, " ".join(each.keywords)
+                    row = (
+                        str(mailbox.target),
+                        self._identify(each),
+                        each.id,
+                        " ".join(each.keywords),
+                    )
                     self._db.execute("INSERT OR IGNORE INTO copy VALUES (?, ?, ?, ?)", row)
             self._listed.add(mailbox.target)
         query = "SELECT id, keywords FROM copy WHERE box = ? AND key = ?"
-        found = self._db.execute(query, (str(mailbox.target), _identify(message))).fetchone()
+        found = self._db.execute(query, (str(mailbox.target), self._identify(message))).fetchone()
         return None if found is None else (found[0], found[1].split())
 
 
@@ -91,6 +99,15 @@ def _identify(message: message_pb2.Message) -> bytes:
     if not envelope.message_id:
         return message.blob_id.encode()
     text = repr((message.size_bytes, envelope.message_id, envelope.date, envelope.subject))
+    return hashlib.sha256(text.encode()).digest()
+
+
+def _identify_across_accounts(message: message_pb2.Message) -> bytes:
+    """Return a key like `_identify`, without the blob id that a copy in another account lacks."""
+    envelope = message.derived.envelope
+    if envelope.message_id:
+        return _identify(message)
+    text = repr((message.size_bytes, message.internal_time_ms, envelope.date, envelope.subject))
     return hashlib.sha256(text.encode()).digest()
 
 
@@ -129,7 +146,8 @@ async def _make_copies(
     flagged: dict[tuple[str, ...], set[str]] = defaultdict(set)
     for change in changes:
         for mailbox, keywords in change.copies:
-            copies[mailbox][change.uid] = keywords
+            if not mailbox.shared:  # A shared mailbox already has its copy.
+                copies[mailbox][change.uid] = keywords
         for message_id, keywords in change.copy_keywords.items():
             flagged[keywords].add(message_id)
     for mailbox, keywords_by_uid in copies.items():

@@ -30,6 +30,7 @@ from mailraft.gateway.filtering.stored_changes import (
     StoredCopyIndex,
     apply_changes,
 )
+from mailraft.gateway.filtering.stored_transfer import StoredMailTransfer
 from mailraft.gateway.mailboxes import flags, folders
 from mailraft.sieve import MarkDuplicate, Redirect, Reject, Result, Script, Store
 from mailraft.sieve.errors import quote
@@ -74,6 +75,7 @@ class StoredMailFilter:
         self._source = INBOX if folders.is_inbox(self.source) else MailboxRef(path, self.source.id)
         self._resources = FilterResources(options or FilterOptions())
         self._mailboxes = AccountMailboxes(self._client, self._resources.mailboxes, account)
+        self._transfer = StoredMailTransfer(self._client, account.account_id, dry_run=dry_run)
 
     async def run(self) -> AsyncGenerator[list[MessageChange], None]:
         r"""Filter the messages in UID order, and yield the changes of each page once they are made.
@@ -83,6 +85,7 @@ class StoredMailFilter:
         account_id, token = self._account.account_id, ""
         with (
             closing(self._resources.scheduler),
+            closing(self._transfer),
             closing(StoredCopyIndex(self._client, account_id)) as index,
         ):
             while True:
@@ -185,8 +188,25 @@ class StoredMailFilter:
             if (mailbox := await self._find_mailbox(action, change)) is not None:
                 keywords = await self._select_keywords(action, message, change)
                 destinations.setdefault(mailbox.target, MailboxDestination(mailbox, keywords))
+        await self._plan_destinations(change, message, destinations, index)
+
+    async def _plan_destinations(
+        self,
+        change: MessageChange,
+        message: message_pb2.Message,
+        destinations: dict[object, MailboxDestination],
+        index: StoredCopyIndex,
+    ) -> None:
+        shared = [each for each in destinations.values() if each.mailbox.shared]
+        for each in shared:
+            del destinations[each.mailbox.target]
+            await self._copy_to_shared(change, message, each)
         if kept := destinations.pop(self._source.target, None):
             change.keywords = kept.keywords
+        elif not change.errors and not destinations:
+            change.move_to = shared[-1].mailbox
+            change.is_already_copied = True
+            change.copies = [each for each in change.copies if each is not shared[-1]]
         elif not change.errors:
             change.move_to, change.keywords = destinations.popitem()[1]
             await self._reuse_copy(change, message, change.move_to, index)
@@ -198,6 +218,21 @@ class StoredMailFilter:
             elif missing := tuple(each for each in destination.keywords if each not in existing[1]):
                 capacity = limits.KEYWORDS_PER_MESSAGE_MAX - len(existing[1])
                 change.copy_keywords |= {existing[0]: missing[:capacity]} if capacity else {}
+
+    async def _copy_to_shared(
+        self, change: MessageChange, message: message_pb2.Message, destination: MailboxDestination
+    ) -> None:
+        """Make the copy at once, because its outcome decides whether the original may leave."""
+        mailbox, keywords = destination
+        assert mailbox.shared is not None
+        if not mailbox.accepts_mail:
+            change.errors.append(mailbox.describe_refusal())
+            return
+        try:
+            if await self._transfer.ensure_copy(message, mailbox.shared, keywords):
+                change.copies.append(destination)
+        except MailboxUnavailableError as error:
+            change.errors.append(mailbox.describe_refusal(str(error)))
 
     async def _reuse_copy(
         self,
@@ -246,11 +281,12 @@ class StoredMailFilter:
             return mailbox
         options = self._resources.options
         if not action.create and not options.mailbox_autocreate:
-            change.errors.append(f"the mailbox {quote(action.mailbox)} does not exist")
+            change.errors.append(self._mailboxes.describe_missing(action))
             return None
-        if self._dry_run:
-            return MailboxRef(action.mailbox, _get_placeholder(action.mailbox))
         try:
+            if self._dry_run:
+                await self._mailboxes.check_creation(action)
+                return MailboxRef(action.mailbox, _get_placeholder(action.mailbox))
             subscribe = action.create or options.mailbox_autosubscribe
             return await self._mailboxes.create(action, subscribe=subscribe)
         except MailboxUnavailableError as error:

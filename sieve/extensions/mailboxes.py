@@ -55,7 +55,9 @@ def _compile_mailboxexists(call: Call) -> Condition:
         paths = {mailbox.path for mailbox in _list_mailboxes(runtime, steps)}
         # Delivery also finds a mailbox under its name in modified UTF-7.
         return all(
-            name in paths or utf7.decode_leniently(name) in paths
+            name in paths
+            or utf7.decode_leniently(name) in paths
+            or runtime.context.is_shared_mailbox(name)
             for name in map(_normalize_inbox, names)
         )
 
@@ -68,7 +70,8 @@ def _compile_mailboxidexists(call: Call) -> Condition:
     def test(runtime: SieveRuntime) -> bool:
         ids = get_ids(runtime)
         existing = {mailbox.mailbox_id for mailbox in _list_mailboxes(runtime, len(ids))}
-        return all(ids) and existing.issuperset(ids)
+        is_shared = runtime.context.is_shared_mailbox_id
+        return all(ids) and all(each in existing or is_shared(each) for each in ids)
 
     return test
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection
 from typing import Any
 
-from mailraft.cluster.cli.output import Output, emit_json, print_text
+from mailraft.cluster.cli.output import Output, emit_json, print_text, print_warnings
 from mailraft.gateway.filtering.dry_run import DryRun
 from mailraft.sieve import Action, MarkDuplicate, Notify, Redirect, Reject, Store, Vacation
 
@@ -16,6 +16,7 @@ def print_dry_run(output: Output, run: DryRun, sender: str, recipient: str) -> N
     actions = [_describe_action(each, run.missing_mailboxes) for each in run.result.actions]
     if all(isinstance(each, Vacation | Notify | MarkDuplicate) for each in run.result.actions):
         actions.append({"action": "discard"})
+    print_warnings(run.refusals)
     if output is Output.JSON:
         envelope = {"from": sender, "to": recipient}
         emit_json({"script": run.script_name, "envelope": envelope, "actions": actions})

@@ -6,8 +6,6 @@ user who has a personal mailbox named Shared finds the other owners below `#Shar
 
 from __future__ import annotations
 
-from typing import Final
-
 from mailraft.accounts.shares.received import SharedAccount, UserShares
 from mailraft.client import AsyncClient
 from mailraft.client.paths import LEVELS_MAX, SEPARATOR
@@ -16,15 +14,15 @@ from mailraft.gateway.imap.sharing.outages import OwnerOutages
 from mailraft.gateway.imap.sharing.owner import SharedContext
 from mailraft.gateway.mailboxes import lookup, names
 from mailraft.gateway.mailboxes.imap_errors import NoError, create_permission_error
+from mailraft.gateway.mailboxes.shared_names import (
+    ALTERNATE_ROOT,
+    ROOT,
+    ROOTS,
+    format_prefix,
+    has_shared_form,
+    split_name,
+)
 from mailraft.v1 import common_pb2, mailbox_pb2
-
-ROOTS: Final = (ROOT := "Shared", ALTERNATE_ROOT := "#Shared")
-
-
-def format_prefix(root: str, owner_id: str) -> str:
-    """Return the text before the names of an owner's mailboxes, which ends with the separator."""
-    level = owner_id.replace("^", "^5E").replace(SEPARATOR, "^2F")
-    return f"{root}{SEPARATOR}{level}{SEPARATOR}"
 
 
 class UserNamespaces:
@@ -48,21 +46,12 @@ class UserNamespaces:
 
         The account is None if its owner does not exist or has shared nothing with the user.
         """
-        if (
-            not name.startswith(ROOTS)
-            or name.count(SEPARATOR) < 2
-            or not await self._is_reserved(name)
-        ):
+        if not has_shared_form(name) or not await self._is_reserved(name):
             return self.personal, name
-        root, level, path = name.split(SEPARATOR, 2)
-        owner_id = level.replace("^2F", SEPARATOR).replace("^5E", "^")
-        if not names.is_text(name) or not name.startswith(format_prefix(root, owner_id)):
+        root, owner_id, path = split_name(name)
+        if not owner_id or (share := await self.shares.find_owner(owner_id)) is None:
             return None, path
-        if (share := await self.shares.find_owner(owner_id)) is None:
-            return None, path
-        return self.open(root, share, await self.shares.get_principal()), names.normalize_inbox(
-            path
-        )
+        return self.open(root, share, await self.shares.get_principal()), path
 
     async def locate_new(self, name: str) -> tuple[AccountContext, str]:
         """Locate a name that CREATE or RENAME is about to use. Raises NoError if it is reserved."""

@@ -14,15 +14,10 @@ from mailraft.client.paths import SEPARATOR
 from mailraft.common.pacing import iterate_paced
 from mailraft.gateway.imap.mailbox.context import AccountContext
 from mailraft.gateway.imap.settings import OWNER_TIMEOUT_S
-from mailraft.gateway.imap.sharing.namespaces import (
-    ALTERNATE_ROOT,
-    ROOT,
-    ROOTS,
-    UserNamespaces,
-    format_prefix,
-)
+from mailraft.gateway.imap.sharing.namespaces import UserNamespaces
 from mailraft.gateway.imap.sharing.owner import SharedContext
 from mailraft.gateway.mailboxes import folders, names
+from mailraft.gateway.mailboxes.shared_names import ALTERNATE_ROOT, ROOT, ROOTS, format_prefix
 from mailraft.v1 import common_pb2, mailbox_pb2
 
 SHARED_MAILBOXES_MAX: Final = 20_000
