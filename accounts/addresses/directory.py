@@ -251,7 +251,12 @@ class AddressDirectory:
 
     def was_deleted(self, address: MailAddress) -> bool:
         """Return whether the earlier lookups have found a deleted account for the address."""
-        return any(self._deleted_ms.get(name) for name, _ in self._list_candidates(address))
+        return self.get_deletion_time_ms(address) > 0
+
+    def get_deletion_time_ms(self, address: MailAddress) -> int:
+        """Return the latest deletion that the earlier lookups have found for the address, or 0."""
+        times_ms = (self._deleted_ms.get(name, 0) for name, _ in self._list_candidates(address))
+        return max(times_ms, default=0)
 
     def forget_unused_names(self, address: MailAddress) -> None:
         """Make the next lookup of an address read the names again that were found to be unused."""

@@ -8,6 +8,7 @@ domain.
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Mapping
 from typing import Final, NamedTuple, Self
 
@@ -17,6 +18,8 @@ from mailraft.wire.name_search import DOMAIN_INTENT_USER
 _ATTRIBUTE_PREFIX: Final = "mailraft.rename."
 SOURCE_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}to"
 COPY_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}from"
+DELETION_ATTRIBUTE: Final = f"{_ATTRIBUTE_PREFIX}blocked_by_deletion"
+DELETION_MAX_AGE_S: Final = 300
 # A lookup may rely for this long on having seen no domain rename. A rename waits accordingly.
 DOMAIN_INTENT_MAX_AGE_S: Final = 1.0
 
@@ -64,6 +67,34 @@ class CopyMark(NamedTuple):
     def to_attribute(self) -> dict[str, str]:
         """Return the attribute that stores the mark."""
         return {COPY_ATTRIBUTE: json.dumps(self._asdict(), ensure_ascii=False)}
+
+
+class DeletionMark(NamedTuple):
+    """The mark of an account that is being removed from aliases, and must not be renamed now.
+
+    `nested_aliases` names the aliases that will become empty and are targets themselves. After an
+    interruption, the repeated deletion could not find those that no longer exist.
+    """
+
+    started_s: int
+    nested_aliases: list[str]
+
+    @classmethod
+    def read(cls, account: account_pb2.Account) -> Self | None:
+        """Return the mark of an account, or None if it has no valid one."""
+        match _parse(account, DELETION_ATTRIBUTE):
+            case {"started_s": int(started_s), "nested_aliases": list(names)}:
+                return cls(started_s, [str(each) for each in names])
+            case _:
+                return None
+
+    def is_recent(self) -> bool:
+        """Return whether the deletion may still be running."""
+        return abs(time.time() - self.started_s) < DELETION_MAX_AGE_S
+
+    def to_attribute(self) -> dict[str, str]:
+        """Return the attribute that stores the mark."""
+        return {DELETION_ATTRIBUTE: json.dumps(self._asdict(), ensure_ascii=False)}
 
 
 def without_marks(attributes: Mapping[str, str]) -> dict[str, str]:

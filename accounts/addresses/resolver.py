@@ -284,12 +284,16 @@ class AddressResolver:
         """Return the account or alias with this name, in any letter case or encoding, or None."""
         return await self._new_directory().find_name(name)
 
-    async def find_unresolved_targets(self, entry: DirectoryEntry) -> Sequence[str]:
+    async def find_unresolved_targets(
+        self, entry: DirectoryEntry, directory: AddressDirectory | None = None
+    ) -> Sequence[str]:
         """Return the targets of a proposed alias that would match no account or alias.
 
-        Raises AliasLoopError if storing the alias would create a loop.
+        `directory` provides the results of earlier lookups. Raises AliasLoopError if storing the
+        alias would create a loop.
         """
-        directory, address = self._new_directory(), MailAddress.parse(entry.name)
+        directory = directory or self._new_directory()
+        address = MailAddress.parse(entry.name)
         directory.assume(entry)
         # A catch-all would hide every mistyped target.
         expansion = _Expansion(directory, self._look_up, catch_all=False)

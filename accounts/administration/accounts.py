@@ -14,11 +14,11 @@ from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.administration import passwords
 from mailraft.accounts.administration.context import AdminContext, check_etag
+from mailraft.accounts.administration.deletions import plan_deletion, run_deletion
 from mailraft.accounts.administration.errors import (
     InvalidValueError,
     NameInUseError,
 )
-from mailraft.accounts.administration.locks import hold_locks
 from mailraft.accounts.administration.mailbox_setup import MailboxSetup
 from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.administration.names import check_search_text, parse_new_name, reserve_name
@@ -26,7 +26,6 @@ from mailraft.accounts.administration.quotas import AccountLimits, check_quota, 
 from mailraft.accounts.administration.shares import build_policy
 from mailraft.accounts.aliases.former_addresses import FormerAddress
 from mailraft.accounts.aliases.references import AliasChange
-from mailraft.accounts.deletion import AccountDeletion
 from mailraft.accounts.dry_run import check_new_account
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.shares import teams
@@ -35,7 +34,6 @@ from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.client import errors
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import feature_levels
-from mailraft.wire.addresses import fold
 
 NEW_MEMBERS_MAX: Final = 100
 # This attribute lets the retry of an interrupted creation recognize its own account.
@@ -275,18 +273,6 @@ def _predict_update(account: Account, wanted: AccountLimits, disabled: bool | No
 async def delete_account(
     context: AdminContext, account_id: str, *, etag: str = ""
 ) -> list[AliasChange]:
-    """Delete an account with its mail, and return the changes to the caller's aliases.
-
-    The account is also removed from the aliases of other domains, whose mail would bounce.
-    """
-    account = await context.find_changeable_account(account_id)
-    check_etag(account.etag, etag)
-    name = account.account_id
-    context = context.for_incarnation(name, account.incarnation)
-    with use_delimiter(context.delimiter):
-        deletion = await AccountDeletion.plan(context.client, name, context.policy.domains)
-    async with hold_locks(context, fold(name)):
-        account = await context.find_changeable_account(name)
-        check_etag(account.etag, etag)
-        await replace(deletion, account=account).run(context.client)
-    return [each for each in deletion.alias_changes if context.can_see(each.holder.name)]
+    """Delete an account with its mail, and return the changes to the caller's aliases."""
+    plan = await plan_deletion(context, account_id)
+    return (await run_deletion(context, plan, etag=etag)).alias_changes

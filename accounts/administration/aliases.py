@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from mailraft.accounts import search
+from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.errors import (
-    InvalidValueError,
+    NameInUseError,
     NotPermittedError,
+    StateConflictError,
 )
-from mailraft.accounts.administration.locks import hold_locks
 from mailraft.accounts.administration.names import check_search_text, parse_new_name, reserve_name
-from mailraft.accounts.administration.targets import build_checked_entry
-from mailraft.accounts.aliases import table
+from mailraft.accounts.administration.target_updates import TargetUpdate
+from mailraft.accounts.aliases import storage
+from mailraft.accounts.aliases.references import AliasReferences
+from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.client import errors
 from mailraft.v1.login_pb2 import Alias
-from mailraft.wire.addresses import MailAddress, fold
+from mailraft.wire.addresses import MailAddress
+from mailraft.wire.alias_etags import compute_alias_etag
 
 
 class SavedAlias(NamedTuple):
@@ -31,9 +34,8 @@ class SavedAlias(NamedTuple):
 
 
 def compute_etag(alias: Alias) -> str:
-    """Return a value that changes whenever an alias is set."""
-    content = repr((alias.name, list(alias.targets), alias.created_time_ms))
-    return hashlib.sha256(content.encode()).hexdigest()[:32]
+    """Return the etag of an alias, which nodes do not report below feature level 6."""
+    return compute_alias_etag(alias.targets, alias.created_time_ms)
 
 
 async def list_aliases(
@@ -52,6 +54,20 @@ async def list_aliases(
     )
 
 
+async def list_by_target(context: AdminContext, address: str) -> list[DirectoryEntry]:
+    """Return the caller's aliases and forwarding accounts that have an address as a target."""
+    check_search_text(address)
+    with use_delimiter(context.delimiter):
+        references = await AliasReferences.load_for_name(
+            context.client, address, context.policy.get_table()
+        )
+        found = references.find_literal(address)
+    owner = await context.create_resolver().create_directory().find(MailAddress.parse(address))
+    if owner is not None and not owner.extension and context.can_see(owner.name):
+        found += await references.find(owner.name)
+    return sorted({each.holder for each in found if context.can_see(each.holder.name)})
+
+
 async def get_alias(context: AdminContext, name: str) -> Alias:
     """Return the caller's alias with this name in any spelling. Raises AliasNotFoundError."""
     if context.can_see(name):
@@ -64,44 +80,69 @@ async def get_alias(context: AdminContext, name: str) -> Alias:
 async def create_alias(context: AdminContext, name: str, targets: Sequence[str]) -> SavedAlias:
     """Create an alias. The name `@domain` is the catch-all of a domain."""
     name = parse_new_name(context, name, is_alias=True)
+    absent = DirectoryEntry(name, is_account=False)
+    # A name that is in use is reported before any mistake in the targets.
+    if existing := await context.create_resolver().find_name(name):
+        kind = "an account" if existing.is_account else "an alias"
+        raise NameInUseError(f"{name} already exists as {kind}", "name")
+    # The lookups for a long list stay outside the lock, which can cover a whole domain.
+    update = TargetUpdate(context, absent)
+    entry = await update.check(targets)
     async with reserve_name(context, name, is_alias=True) as names:
-        alias = await _store(context, DirectoryEntry(name, is_account=False), targets)
-        return SavedAlias(alias, await names.check_alias(DirectoryEntry.from_alias(alias)))
+        try:
+            await storage.replace_targets(context.client, absent, entry.targets)
+        except (errors.EtagMismatchError, errors.AccountExistsError):
+            raise NameInUseError(f"{name} already exists", "name") from None
+    warnings = await update.verify(entry)
+    with use_delimiter(context.delimiter):
+        warnings += await names.check_alias(entry)
+    return await _read_result(context, name, warnings)
 
 
 async def update_alias(
     context: AdminContext, name: str, targets: Sequence[str], *, etag: str = ""
 ) -> SavedAlias:
     """Replace the targets of an existing alias."""
-    async with _lock_alias(context, name, etag) as alias:
-        return SavedAlias(await _store(context, DirectoryEntry.from_alias(alias), targets), [])
+
+    async def attempt() -> SavedAlias:
+        before = await find_changeable_alias(context, name, etag)
+        update = TargetUpdate(context, before)
+        entry = await update.check(targets, is_edit=bool(etag))
+        await storage.replace_targets(context.client, before, entry.targets)
+        return await _read_result(context, entry.name, await update.verify(entry))
+
+    return await retry_on_conflict(name, attempt, etag)
 
 
-async def delete_alias(context: AdminContext, name: str, *, etag: str = "") -> None:
-    """Delete an alias. Accounts and their mail are not affected."""
-    async with _lock_alias(context, name, etag) as alias:
-        await context.client.delete_alias(alias.name)
+async def delete_alias(context: AdminContext, name: str, *, etag: str = "") -> DirectoryEntry:
+    """Delete an alias, and return it. Accounts and their mail are not affected."""
+
+    async def attempt() -> DirectoryEntry:
+        before = await find_changeable_alias(context, name, etag)
+        await storage.replace_targets(context.client, before, ())
+        return before
+
+    return await retry_on_conflict(name, attempt, etag)
 
 
-@asynccontextmanager
-async def _lock_alias(context: AdminContext, name: str, etag: str) -> AsyncIterator[Alias]:
-    # A caller must not be able to hold the lock of another domain's name.
-    name = (await get_alias(context, name)).name
-    await context.check_external_owners(name)
-    async with hold_locks(context, fold(name)):
-        alias = await context.client.get_alias(name)
-        check_etag(compute_etag(alias), etag)
-        # The alias `anna@example.org` decides where the mail of the account `anna` goes.
-        directory = context.create_resolver().create_directory()
-        if owner := await directory.find(MailAddress.parse(name), accounts_only=True):
-            if not context.can_see(owner.name):
-                raise NotPermittedError(f"{name} is the address of a user whom you do not manage")
-            await context.find_changeable_account(owner.name)
-        yield alias
+async def find_changeable_alias(context: AdminContext, name: str, etag: str = "") -> DirectoryEntry:
+    """Return an alias like `get_alias`, if the caller may change it and any `etag` matches."""
+    alias = await get_alias(context, name)
+    await context.check_external_owners(alias.name)
+    check_etag(compute_etag(alias), etag)
+    # The alias `anna@example.org` decides where the mail of the account `anna` goes.
+    directory = context.create_resolver().create_directory()
+    if owner := await directory.find(MailAddress.parse(alias.name), accounts_only=True):
+        if not context.can_see(owner.name):
+            raise NotPermittedError(f"{alias.name} is the address of a user whom you do not manage")
+        await context.find_changeable_account(owner.name)
+    return DirectoryEntry.from_alias(alias)
 
 
-async def _store(context: AdminContext, existing: DirectoryEntry, targets: Sequence[str]) -> Alias:
-    if not targets:
-        raise InvalidValueError("an alias needs at least one target", "targets")
-    await table.store_entry(context.client, await build_checked_entry(context, existing, targets))
-    return await context.client.get_alias(existing.name)
+async def _read_result(context: AdminContext, name: str, warnings: list[str]) -> SavedAlias:
+    try:
+        return SavedAlias(await context.client.get_alias(name), warnings)
+    except errors.AliasNotFoundError:
+        raise StateConflictError(
+            f"{name} no longer exists, because it or its last target has just been deleted"
+        ) from None

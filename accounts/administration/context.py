@@ -52,6 +52,7 @@ class AdminContext:
     master_users: Sequence[str] = ()
     look_up: RecipientLookup | None = None
     pinned_id: str = ""
+    unpinned_client: AsyncClient | None = None
     is_operator: bool = False
     warn: Callable[[str], None] = lambda _: None
 
@@ -91,7 +92,8 @@ class AdminContext:
             client = self.client.for_incarnation(account_id, incarnation)
         except ValueError:
             raise _build_not_found_error(account_id) from None
-        return replace(self, client=client, pinned_id=account_id)
+        unpinned = self.unpinned_client or self.client
+        return replace(self, client=client, pinned_id=account_id, unpinned_client=unpinned)
 
     def bind_client(self, account: Account) -> AsyncClient:
         """Return a client that cannot change a later account with the same id."""

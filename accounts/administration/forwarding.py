@@ -6,6 +6,7 @@ The addresses are stored in the account, so a user never replaces an alias that 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.directory import (
@@ -16,7 +17,8 @@ from mailraft.accounts.addresses.directory import (
 )
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.errors import InvalidValueError
-from mailraft.accounts.administration.targets import build_checked_entry
+from mailraft.accounts.administration.target_updates import TargetUpdate
+from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.wire.addresses import MailAddress
 
 TARGETS_MAX: Final = 20
@@ -45,11 +47,22 @@ async def set_forwarding(
     etag: str = "",
 ) -> list[str]:
     """Replace the forwarding addresses, and return warnings. No addresses turn forwarding off."""
+    account = await context.find_account(account_id, allow_own=True)
+    name = account.account_id
+    pinned = context.for_incarnation(name, account.incarnation)
+    attempt = partial(_set_forwarding, pinned, name, targets, keep_copy, etag)
+    return await retry_on_conflict(name, attempt, etag)
+
+
+async def _set_forwarding(
+    context: AdminContext, account_id: str, targets: Sequence[str], keep_copy: bool, etag: str
+) -> list[str]:
     account = await context.find_changeable_account(account_id, allow_own=True)
     check_etag(account.etag, etag)
     if len(targets) > TARGETS_MAX:
         raise InvalidValueError(f"mail can go to at most {TARGETS_MAX} addresses", "targets")
-    entry = await build_checked_entry(context, DirectoryEntry.from_account(account), targets)
+    update = TargetUpdate(context, DirectoryEntry.from_account(account))
+    entry = await update.check(targets, is_edit=bool(etag))
     directory = context.create_resolver().create_directory()
     for each in entry.targets:
         found = await directory.find(MailAddress.parse(each))
@@ -60,8 +73,9 @@ async def set_forwarding(
     # The targets could otherwise send as this user, and as every alias that includes the user.
     attributes = with_forwarding(account, entry.targets, keep_copy=keep_copy, send_as=False)
     await context.client.update_account(entry.name, attributes=attributes, etag=account.etag)
+    warnings = await update.verify(entry)
     domains = () if "@" in entry.name else context.policy.domains[:_CHECKED_DOMAINS_MAX]
-    return [
+    return warnings + [
         f"an admin has set an alias for {alias.name}, which applies before this forwarding"
         for domain in domains
         if (alias := await directory.find_name(f"{entry.name}@{domain}")) and not alias.is_account

@@ -8,11 +8,15 @@ from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import InvalidValueError, attribute_errors
 from mailraft.accounts.aliases import table
+from mailraft.accounts.aliases.owners import TargetOwners
 from mailraft.wire.addresses import MailAddress, fold
 
 
 async def build_checked_entry(
-    context: AdminContext, existing: DirectoryEntry, targets: Sequence[str]
+    context: AdminContext,
+    existing: DirectoryEntry,
+    targets: Sequence[str],
+    owners: TargetOwners | None = None,
 ) -> DirectoryEntry:
     """Return an entry with new targets, without duplicates. Raises InvalidValueError.
 
@@ -27,7 +31,7 @@ async def build_checked_entry(
     with attribute_errors("targets"):
         table.check_entry(entry)
         try:
-            await table.check_targets(context.create_resolver(), entry)
+            await table.check_targets(context.create_resolver(), entry, owners)
         except table.AliasExpansionError:
             if context.authority.is_global:
                 raise

@@ -7,13 +7,15 @@ store then exchanges the alias for the account in one command, so that no mail b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Self
 
 from mailraft.accounts.addresses.former_names import is_former_name
 from mailraft.accounts.addresses.rename_intents import CopyMark, get_domain_intent_name
+from mailraft.accounts.aliases.cleanup import redirect_references
 from mailraft.accounts.aliases.references import AliasChange, AliasReference, AliasReferences
+from mailraft.accounts.domains.table import Domains
 from mailraft.accounts.renaming.intents import get_domain, read_account, read_targets
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.wire import feature_levels
@@ -30,9 +32,10 @@ class FormerAddress:
     target: str
     changes: list[AliasChange]
     ambiguous: list[AliasReference]
+    domains: Domains = ()
 
     @classmethod
-    async def find(cls, client: AsyncClient, name: str, domains: Iterable[str] = ()) -> Self | None:
+    async def find(cls, client: AsyncClient, name: str, domains: Domains = ()) -> Self | None:
         """Return the alias with exactly this name if a rename has made it, and else None.
 
         Raises AccountExistsError if the alias cannot be replaced safely.
@@ -44,19 +47,19 @@ class FormerAddress:
         if level < feature_levels.RENAMES:
             return None
         await _check_finished(client, name, target)
-        references = await AliasReferences.load_for_deletion(client, name, domains)
+        references = await AliasReferences.load_for_name(client, name, domains)
         ambiguous = await references.find_ambiguous(name)
         if ambiguous:
             raise errors.AccountExistsError(
                 f"the alias {ambiguous[0].holder.name} has the target {ambiguous[0].target}, "
                 f"which may mean {target}; change that target, or delete the alias {name}"
             )
-        return cls(name, target, await references.plan_rename(name, target), ambiguous)
+        changes = await references.plan_rename(name, target)
+        return cls(name, target, changes, ambiguous, references.domains)
 
     async def redirect_aliases(self, client: AsyncClient) -> None:
         """Point the aliases that use the old name at the renamed account."""
-        for change in self.changes:
-            await change.apply(client)
+        await redirect_references(client, self.name, self.target, self.domains)
 
     def describe(self, can_see: Callable[[str], bool] = lambda _: True) -> list[str]:
         """Return the sentences that tell an administrator what the replacement changes."""

@@ -1,8 +1,7 @@
-"""Finds and rewrites the alias targets that refer to an account.
+"""Finds the alias targets that refer to an account, and plans their changes.
 
-A target is only a name, and an alias may be stored in a different shard than the account. The
-commands that rename or create an account therefore scan all aliases and forwarding addresses, and a
-deletion searches every shard.
+A target is only a name, and an alias may be stored in a different shard than the account. An
+operation on one name therefore searches the index of targets in every shard.
 """
 
 from __future__ import annotations
@@ -16,16 +15,19 @@ from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import (
     AddressDirectory,
     DirectoryEntry,
-    forwarding_targets,
-    with_forwarding,
 )
 from mailraft.accounts.addresses.name_index import NameIndex
+from mailraft.accounts.aliases.changes import AliasChange, add_local_domains
+from mailraft.accounts.aliases.owners import TargetOwners
+from mailraft.accounts.domains.table import Domains
 from mailraft.client import AsyncClient, Consistency
 from mailraft.wire import errors, limits
 from mailraft.wire.addresses import (
     MailAddress,
-    ascii_domain,
+    fold,
 )
+
+__all__ = ["AliasChange", "AliasReference", "AliasReferences", "list_entries", "matches_target"]
 
 
 class AliasReference(NamedTuple):
@@ -36,40 +38,10 @@ class AliasReference(NamedTuple):
     extension: str = ""
 
 
-class AliasChange(NamedTuple):
-    """The replacement of targets in one alias. An empty replacement removes the target."""
-
-    holder: DirectoryEntry
-    replacements: Mapping[str, str]
-
-    @property
-    def targets(self) -> list[str]:
-        """The alias's targets after the change."""
-        return self._replace_in(self.holder.targets)
-
-    async def apply(self, client: AsyncClient) -> None:
-        """Apply the change to a fresh read of the alias, so that targets added in the meantime are
-        kept.
-        """
-        name = self.holder.name
-        try:
-            if self.holder.is_account:
-                await self._apply_to_forwarding(client)
-            elif targets := self._replace_in((await client.get_alias(name)).targets):
-                await client.set_alias(name, targets)
-            else:
-                await client.delete_alias(name)
-        except (errors.AliasNotFoundError, errors.AccountNotFoundError):
-            return  # The holder was deleted in the meantime, so nothing is left to change.
-
-    async def _apply_to_forwarding(self, client: AsyncClient) -> None:
-        account = await client.get_account(self.holder.name, consistency=Consistency.LINEARIZABLE)
-        attributes = with_forwarding(account, self._replace_in(forwarding_targets(account)))
-        await client.update_account(account.account_id, attributes=attributes, etag=account.etag)
-
-    def _replace_in(self, targets: Iterable[str]) -> list[str]:
-        replaced = (self.replacements.get(each, each) for each in targets)
-        return list(dict.fromkeys(filter(None, replaced)))
+def matches_target(target: str, name: str) -> bool:
+    """Return whether a target is a name in any spelling, with or without an extension."""
+    untagged = get_delimiter().strip(MailAddress.parse(target)).to_unquoted()
+    return fold(name) in {fold(target), fold(untagged)}
 
 
 async def list_entries(client: AsyncClient) -> list[DirectoryEntry]:
@@ -93,13 +65,12 @@ class AliasReferences:
     counts as local if the caller names it, or if it occurs in the name of an alias or an account.
     """
 
-    def __init__(
-        self, client: AsyncClient, entries: Sequence[DirectoryEntry], domains: Iterable[str]
-    ):
+    def __init__(self, client: AsyncClient, entries: Sequence[DirectoryEntry], domains: Domains):
         name_domains = {MailAddress.parse(each.name).domain for each in entries}
-        # The empty domain keeps the list from being empty, which would make every domain local.
-        local = sorted({ascii_domain(each) for each in (*name_domains, *domains, "")})
+        local = add_local_domains(domains, name_domains)
         self._directory = AddressDirectory(client, NameIndex(client), local)
+        self.domains = local
+        self._client = client
         self._delimiter = self._directory.delimiter
         self._reused_users = {
             self._delimiter.fold_user(each.name) for each in entries if each.predecessor_deleted_ms
@@ -112,22 +83,24 @@ class AliasReferences:
                 )
 
     @classmethod
-    async def load(cls, client: AsyncClient, domains: Iterable[str] = ()) -> Self:
+    async def load(cls, client: AsyncClient, domains: Domains = ()) -> Self:
         """Read all aliases and accounts. Raises MailraftError."""
-        entries, local = [], set(domains)
+        entries = []
+        used = set()
         # Most accounts contribute only their domain, so a server need not hold them in memory.
         async for each in _iterate_entries(client):
-            local.add(_domain(each))
+            used.add(_domain(each))
             if each.targets or each.predecessor_deleted_ms:
                 entries.append(each)
-        return cls(client, sorted(entries), local)
+        return cls(client, sorted(entries), add_local_domains(domains, used))
 
     @classmethod
-    async def load_for_deletion(
-        cls, client: AsyncClient, account_id: str, domains: Iterable[str] = ()
+    async def load_for_name(
+        cls, client: AsyncClient, account_id: str, domains: Domains = ()
     ) -> Self:
-        """Read only what may lead to one account, for `plan_deletion` and `find_ambiguous`."""
-        fold_user = get_delimiter().fold_user
+        """Read only what may lead to one name, directly or through other aliases."""
+        domains = add_local_domains(domains, ())
+        fold_user = domains.delimiter.fold_user
         holders: dict[str, DirectoryEntry] = {}
         pending, searched = {fold_user(account_id)}, set[str]()
         try:
@@ -144,7 +117,9 @@ class AliasReferences:
         except (errors.UnimplementedError, errors.DeadlineExceededError):
             # A server is older than 0.6.0, or a busy node is still indexing its names.
             return await cls.load(client, domains)
-        return cls(client, sorted(holders.values()), [*domains, *used])
+        return cls(client, sorted(holders.values()), add_local_domains(domains, used))
+
+    load_for_deletion = load_for_name  # This name was released.
 
     def assume(self, entries: Iterable[DirectoryEntry]) -> None:
         """Make later lookups use these entries instead of the stored ones."""
@@ -163,16 +138,29 @@ class AliasReferences:
                 references.append(reference._replace(extension=entry.extension))
         return references
 
+    def find_literal(self, address: str) -> list[AliasReference]:
+        """Return the targets that spell an address, whether or not it is local."""
+        candidates = self._by_user.get(self._delimiter.fold_user(address), ())
+        return [each for each in candidates if matches_target(each.target, address)]
+
+    async def find_for_deleted(self, deleted: DirectoryEntry) -> list[AliasReference]:
+        """Return the targets that would deliver to a deleted account or alias if it existed."""
+        if self._delimiter.fold_user(deleted.name) not in self._by_user:
+            return []
+        other = await self._directory.find_name(deleted.name)
+        self._directory.assume(DirectoryEntry(deleted.name, deleted.is_account))
+        references = await self.find(deleted.name)
+        if other is None or other.name == deleted.name:
+            return references
+        # A target in a third spelling may always have meant the other name.
+        return [each for each in references if each.target == deleted.name]
+
     async def find_stale(self, account_id: str = "") -> list[AliasReference]:
         """Return the targets that gateways ignore because their account was deleted and recreated.
 
         With `account_id`, return only the targets that have the user part of that account.
         """
-        users = (
-            self._reused_users & {self._delimiter.fold_user(account_id)}
-            if account_id
-            else self._reused_users
-        )
+        users = {self._delimiter.fold_user(account_id)} if account_id else self._reused_users
         return [
             each
             for user in sorted(users)
@@ -224,10 +212,15 @@ class AliasReferences:
         removed = [account_id]
         for name in removed:  # The list grows in the loop.
             for holder, target, _ in await self.find(name):
-                changes[holder][target] = ""
-                if not holder.is_account and len(changes[holder]) == len(holder.targets):
+                changes[holder] |= dict.fromkeys([target, *await self._find_obsolete(holder)], "")
+                is_deleted = AliasChange(holder, changes[holder]).deletes_alias
+                if is_deleted and holder.name not in removed:
                     removed.append(holder.name)
-        return [each for each in await self._to_changes(changes) if each.holder.name != account_id]
+        return [
+            AliasChange(holder, each)
+            for holder, each in changes.items()
+            if holder.name != account_id
+        ]
 
     async def _to_changes(
         self, changes: Mapping[DirectoryEntry, dict[str, str]]
@@ -237,10 +230,13 @@ class AliasReferences:
         Rewriting an alias renews its timestamp, which would make such targets valid again.
         """
         for holder, replacements in changes.items():
-            for target in holder.targets:
-                if await self._directory.is_stale(holder, target, _domain(holder)):
-                    replacements[target] = ""
+            replacements.update(dict.fromkeys(await self._find_obsolete(holder), ""))
         return [AliasChange(*each) for each in changes.items()]
+
+    async def _find_obsolete(self, holder: DirectoryEntry) -> list[str]:
+        owners = TargetOwners(self._client, self._directory, holder)
+        await owners.look_up(holder.targets)
+        return list(filter(owners.is_obsolete, holder.targets))
 
 
 def _domain(holder: DirectoryEntry) -> str:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import (
     DirectoryEntry,
-    forwarding_targets,
-    keeps_copy,
     with_forwarding,
 )
 from mailraft.accounts.addresses.resolver import AddressResolver, AliasLoopError
 from mailraft.accounts.administration.name_warnings import NewNameCheck
+from mailraft.accounts.aliases import storage
+from mailraft.accounts.aliases.cleanup import verify_targets
 from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
+from mailraft.accounts.aliases.owners import TargetOwners
+from mailraft.accounts.aliases.references import list_entries, matches_target
+from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError, ExitCode
 from mailraft.wire import errors, limits
@@ -53,12 +57,15 @@ async def set_alias(
     domain = MailAddress.parse(name).domain
     addresses = AddressResolver(client, [domain] if domain else [])
     entry = build_entry(name, targets, await addresses.find_name(name))
+    owners = TargetOwners(client, addresses.create_directory(), entry)
     if not force:
-        await check_targets(addresses, entry)
+        await check_targets(addresses, entry, owners)
+    warnings = []
     if not dry_run:
         await store_entry(client, entry)
+        warnings = await verify_targets(client, entry, owners)
     if warn is not None:
-        for warning in await NewNameCheck(client).check_alias(entry):
+        for warning in (*warnings, *await NewNameCheck(client).check_alias(entry)):
             warn(warning)
     return entry.name
 
@@ -94,53 +101,57 @@ def check_entry(entry: DirectoryEntry) -> None:
 
 async def store_entry(client: AsyncClient, entry: DirectoryEntry) -> None:
     """Store the targets of an alias, or the forwarding addresses of an account."""
-    if entry.is_account:
-        await _set_forwarding(client, entry.name, entry.targets)
-    else:
-        await client.set_alias(entry.name, entry.targets)
+
+    async def attempt() -> None:
+        if entry.is_account:
+            await _set_forwarding(client, entry.name, entry.targets)
+        else:
+            before = await storage.read_alias(client, entry.name)
+            await storage.replace_targets(client, before, entry.targets)
+
+    await retry_on_conflict(entry.name, attempt)
 
 
 async def delete_alias(
     client: AsyncClient, name: str, *, dry_run: bool = False
 ) -> tuple[str, list[str]]:
     """Delete an alias, and return its stored name and its targets. Raises AliasNotFoundError."""
-    entry = await AddressResolver(client).find_name(name)
-    if entry is not None and entry.is_account and entry.targets:
+
+    async def attempt() -> tuple[str, list[str]]:
+        entry = await AddressResolver(client).find_name(name)
+        if entry is None or not entry.targets:
+            entry = DirectoryEntry.from_alias(await client.get_alias(name))
         if not dry_run:
-            await _set_forwarding(client, entry.name, ())
-        return entry.name, [*([] if entry.forwards_only else [entry.name]), *entry.targets]
-    alias = await client.get_alias(entry.name if entry else name)
-    if not dry_run:
-        await client.delete_alias(alias.name)
-    return alias.name, list(alias.targets)
+            await storage.replace_targets(client, entry, ())
+        return entry.name, _list_recipients(entry)
+
+    return await retry_on_conflict(name, attempt)
 
 
 async def list_aliases(client: AsyncClient, target: str = "") -> list[tuple[str, list[str]]]:
     """Return the sorted aliases with their targets: all, or those that have the given target."""
-    aliases = [
-        (alias.name, list(alias.targets))
-        async for alias in client.list_aliases(page_size=limits.PAGE_SIZE_MAX)
-    ]
-    aliases += [
-        (
-            account.account_id,
-            [*[account.account_id] * keeps_copy(account), *forwarding_targets(account)],
-        )
-        async for account in client.list_accounts(
-            page_size=limits.PAGE_SIZE_MAX, consistency=Consistency.LINEARIZABLE
-        )
-        if forwarding_targets(account)
-    ]
+    entries = await (_find_candidates(client, target) if target else list_entries(client))
+    aliases = {each.name: _list_recipients(each) for each in entries if each.targets}
     return sorted(
         (name, targets)
-        for name, targets in aliases
-        if not target or any(_matches(each, target) for each in targets)
+        for name, targets in aliases.items()
+        if not target or any(matches_target(each, target) for each in targets)
     )
 
 
-def _matches(target: str, name: str) -> bool:
-    untagged = get_delimiter().strip(MailAddress.parse(target)).to_unquoted()
-    return fold(name) in {fold(target), fold(untagged)}
+async def _find_candidates(client: AsyncClient, target: str) -> list[DirectoryEntry]:
+    try:
+        holders = await search.find_holders(client, get_delimiter().fold_user(target))
+    except (errors.UnimplementedError, errors.DeadlineExceededError):
+        return await list_entries(client)
+    # An account that keeps a copy of forwarded mail is one of its own recipients.
+    own = await AddressResolver(client).find_name(target)
+    return [*holders, own] if own else holders
+
+
+def _list_recipients(entry: DirectoryEntry) -> list[str]:
+    keeps_copy = entry.is_account and not entry.forwards_only
+    return [entry.name, *entry.targets] if keeps_copy else list(entry.targets)
 
 
 def _check_syntax(name: str, targets: Sequence[str]) -> None:
@@ -185,10 +196,19 @@ def _check_limits(entry: DirectoryEntry) -> None:
         raise InvalidAliasError(f"a target is longer than {limits.ALIAS_TARGET_MAX_BYTES} bytes")
 
 
-async def check_targets(addresses: AddressResolver, entry: DirectoryEntry) -> None:
-    """Raise InvalidAliasError if the entry would create a loop, or if a local target is unknown."""
+async def check_targets(
+    addresses: AddressResolver, entry: DirectoryEntry, owners: TargetOwners | None = None
+) -> None:
+    """Raise InvalidAliasError if the entry would create a loop, or if a local target is unknown.
+
+    `owners` records what the targets lead to, so that `verify_targets` can follow the write.
+    """
+    directory = None
+    if owners is not None:
+        await owners.look_up(entry.targets)
+        directory = owners.directory
     try:
-        unresolved = await addresses.find_unresolved_targets(entry)
+        unresolved = await addresses.find_unresolved_targets(entry, directory)
     except AliasLoopError as error:
         raise AliasExpansionError(str(error), "change the targets, or add --force") from None
     # Only gateways know all local domains, so a target in another domain counts as external.

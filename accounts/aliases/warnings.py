@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from mailraft.accounts.aliases.references import AliasReferences
+from mailraft.accounts.domains.table import Domains
 from mailraft.client import AsyncClient
 from mailraft.wire import errors
 
 
 async def load_references(
-    client: AsyncClient, domains: Iterable[str] = (), *, deleting: str = ""
+    client: AsyncClient, domains: Domains = (), *, name: str = ""
 ) -> tuple[AliasReferences, list[str]]:
     """Return all alias targets, or none and a warning if the certificate may not list aliases.
 
-    With `deleting`, only the targets that concern the deletion of that account are returned.
+    With `name`, only the targets that may lead to that account or alias are returned.
     """
     try:
-        if deleting:
-            return await AliasReferences.load_for_deletion(client, deleting, domains), []
+        if name:
+            return await AliasReferences.load_for_name(client, name, domains), []
         return await AliasReferences.load(client, domains), []
     except errors.PermissionDeniedError:
         warning = "aliases were not checked, because this certificate may not list them"
@@ -31,7 +30,7 @@ async def describe_stale(client: AsyncClient, account_id: str = "") -> list[str]
     A failure is described too, because a warning must not make an operation depend on every shard.
     """
     try:
-        references, warnings = await load_references(client)
+        references, warnings = await load_references(client, name=account_id)
         stale = await references.find_stale(account_id)
     except errors.MailraftError as error:
         return [f"aliases were not checked: {error}"]

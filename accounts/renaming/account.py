@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
+from mailraft.accounts.addresses.name_pointers import PointerReader
 from mailraft.accounts.administration.name_warnings import NewNameCheck
+from mailraft.accounts.aliases.cleanup import redirect_references
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
+from mailraft.accounts.aliases.storage import read_alias
 from mailraft.accounts.aliases.warnings import describe_ambiguous, load_references
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.logins.web_documents import is_admin
-from mailraft.accounts.renaming.intents import read_targets, wait_for_name_indexes
+from mailraft.accounts.renaming.intents import read_account, read_targets, wait_for_name_indexes
 from mailraft.accounts.renaming.protocol import AccountRename
 from mailraft.accounts.renaming.settings import export_passwords
 from mailraft.client import AsyncClient
 from mailraft.common.progress import ProgressBar
-from mailraft.wire import errors
+from mailraft.wire import errors, limits
 from mailraft.wire.addresses import fold
 
 __all__ = [
@@ -42,16 +46,16 @@ async def preview_account_rename(
     new: str,
     *,
     operator: AsyncClient | None = None,
-    domains: Iterable[str] = (),
+    domains: Domains = (),
 ) -> RenameResult:
     """Return what `rename_account` would do, with warnings as notes, or raise what it would."""
-    messages, entries = await _check(client, old, new, operator or client)
-    references, warnings = await load_references(client, domains)
+    messages, _ = await _check(client, old, new, operator or client)
+    references, warnings = await load_references(client, domains, name=old)
     warnings += await describe_ambiguous(references, old)
     if await is_admin(client, old):
         warnings.append(f"{new} will not be an admin until you run `mailraft admin add` for it")
-    if entries is not None and not any(each.name == new for each in entries):
-        warnings += await NewNameCheck(client, entries).check_account(new, replacing=old)
+    if await read_account(client, new) is None and not await read_targets(client, new):
+        warnings += await NewNameCheck(client).check_account(new, replacing=old)
     return RenameResult(messages, await _plan_aliases(references, old, new), warnings)
 
 
@@ -61,7 +65,7 @@ async def rename_account(
     new: str,
     *,
     operator: AsyncClient | None = None,
-    domains: Iterable[str] = (),
+    domains: Domains = (),
     keep_old_address: bool = True,
     bar: ProgressBar | None = None,
 ) -> RenameResult:
@@ -71,14 +75,15 @@ async def rename_account(
     refers to the account `user`. Raises ClusterError or MailraftError.
     """
     _, entries = await _check(client, old, new, operator or client)
-    local_domains = tuple(domains)
+    local_domains = DomainTable.coerce(domains)
 
     async def plan_aliases() -> Sequence[AliasChange]:
         if fold(new) != new:
             # Postfix looks up the targets of an alias in lower case.
-            await wait_for_name_indexes(created_s, len(entries or ()))
+            await wait_for_name_indexes(created_s, len(entries))
         # Aliases may have changed during a long copy.
-        references, _ = await load_references(client, local_domains)
+        references, _ = await load_references(client, local_domains, name=old)
+        rename.local_domains = references.domains
         return await _plan_aliases(references, old, new)
 
     rename = AccountRename(client, old, new, bar, operator, plan_aliases)
@@ -89,35 +94,50 @@ async def rename_account(
 
 
 async def abandon_account_rename(
-    client: AsyncClient, old: str, new: str, *, domains: Iterable[str] = ()
+    client: AsyncClient, old: str, new: str, *, domains: Domains = ()
 ) -> None:
     """Give up an unfinished rename, and point the aliases at the old account again.
 
     The new name becomes an alias of the old account. Raises RenameConflictError or MailraftError.
     """
     await AccountRename(client, old, new).abandon()
-    references, _ = await load_references(client, domains)
     if await read_targets(client, new) == [old]:
-        for change in await references.plan_rename(new, old):
-            await change.apply(client)
+        await redirect_references(client, new, old, domains)
 
 
 async def _check(
     client: AsyncClient, old: str, new: str, operator: AsyncClient
-) -> tuple[int, list[DirectoryEntry] | None]:
-    """Return the number of messages, and all names if the certificate may list them."""
+) -> tuple[int, list[DirectoryEntry]]:
+    """Return the number of messages, and the names that were compared with the new one."""
     account = await AccountRename(client, old, new).check()
     await export_passwords(client, operator, account.account_id)
     try:
-        entries = await list_entries(client)
+        entries = await _list_spellings(client, new)
     except errors.PermissionDeniedError:
-        return account.usage.messages, None
+        return account.usage.messages, []
     for entry in entries:
         # One of two spellings would receive the other's mail, unless both lead to this account.
         is_own_alias = not entry.is_account and entry.targets in ((old,), (new,))
         if fold(entry.name) == fold(new) and entry.name not in (old, new) and not is_own_alias:
             raise errors.AccountExistsError(f"{entry.name} is another spelling of {new}")
     return account.usage.messages, entries
+
+
+async def _list_spellings(client: AsyncClient, name: str) -> list[DirectoryEntry]:
+    """Return the spellings of a name, or all names while the name pointers are incomplete."""
+    folded = fold(name)
+    response = await PointerReader(client, time.monotonic).look_up(folded)
+    if response is None or not response.complete:
+        return await list_entries(client)
+    entries = []
+    for each in sorted({folded, *response.name_spellings, *response.address_spellings}):
+        if len(each.encode()) > limits.ACCOUNT_ID_MAX_BYTES:
+            continue
+        if account := await read_account(client, each):
+            entries.append(DirectoryEntry.from_account(account))
+        elif (alias := await read_alias(client, each)).targets:
+            entries.append(alias)
+    return entries
 
 
 async def _plan_aliases(references: AliasReferences, old: str, new: str) -> list[AliasChange]:

@@ -24,13 +24,14 @@ from mailraft.accounts.addresses.rename_intents import (
     parse_domain_intent,
 )
 from mailraft.accounts.administration.name_warnings import NewNameCheck
+from mailraft.accounts.aliases import storage
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
+from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.renaming.domain_plan import DomainPlan
 from mailraft.accounts.renaming.intents import (
     BusyAccountError,
     RenameConflictError,
     get_domain,
-    read_targets,
     wait_for_name_indexes,
 )
 from mailraft.accounts.renaming.protocol import AccountRename
@@ -125,7 +126,8 @@ async def abandon_domain_rename(client: AsyncClient, old: str, new: str) -> None
     async def point_back(alias: DirectoryEntry) -> None:
         copy = plan.find(plan.rename(alias.name))
         if copy and not copy.is_account and list(copy.targets) == plan.rename_all(alias.targets):
-            await client.set_alias(copy.name, [alias.name])
+            with contextlib.suppress(errors.EtagMismatchError):  # It is no longer a mere copy.
+                await storage.replace_targets(client, copy, [alias.name])
 
     await _for_each(plan.accounts, abandon)
     await _for_each(
@@ -148,6 +150,7 @@ class _DomainRename:
         self._client, self._operator, self._bar, self._result = client, operator, bar, result
         self._names_created_s = time.monotonic()
         self._messages = self._stalled_runs = 0
+        self._copied: dict[str, DirectoryEntry] = {}
         self._concurrent_copies = CONCURRENT_NAMES_MAX
 
     async def run(self, plan: DomainPlan, *, drop_old_addresses: bool) -> DomainRenameResult:
@@ -267,17 +270,29 @@ class _DomainRename:
         self._stalled_runs = 0
         self._result.notes.extend(f"{rename.new}: {each}" for each in rename.notes)
 
-    async def _copy_alias(self, plan: DomainPlan, alias: DirectoryEntry) -> bool:
-        """Copy the current targets of an alias to its new name. Return False if it has moved."""
-        targets = await read_targets(self._client, alias.name)
-        if not targets or not plan.is_moving(alias._replace(targets=tuple(targets))):
-            return False
-        await self._client.set_alias(plan.get_new_alias_name(alias.name), plan.rename_all(targets))
-        return True
+    async def _copy_alias(self, plan: DomainPlan, alias: DirectoryEntry) -> DirectoryEntry | None:
+        """Copy an alias to its new name. Return what was copied, or None if it has moved."""
+        name = plan.get_new_alias_name(alias.name)
+
+        async def attempt() -> DirectoryEntry | None:
+            copy = await storage.read_alias(self._client, name)
+            current = await storage.read_alias(self._client, alias.name)
+            if not current.targets or not plan.is_moving(current):
+                return None
+            # A second copy of the same targets would undo a change under the new name.
+            if self._copied.get(name) != current or not copy.targets:
+                await storage.replace_targets(self._client, copy, plan.rename_all(current.targets))
+                self._copied[name] = current
+            return current
+
+        return await retry_on_conflict(name, attempt)
 
     async def _move_alias(self, plan: DomainPlan, alias: DirectoryEntry) -> None:
-        if await self._copy_alias(plan, alias):
-            await self._client.set_alias(alias.name, [plan.rename(alias.name)])
+        async def attempt() -> None:
+            if copied := await self._copy_alias(plan, alias):
+                await storage.replace_targets(self._client, copied, [plan.rename(alias.name)])
+
+        await retry_on_conflict(alias.name, attempt)
 
     async def _wait_for_gateways(self, plan: DomainPlan) -> None:
         """Wait until no lookup can still miss a new name, so that the intent is not needed."""

@@ -23,13 +23,24 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.former_names import record_former_name
-from mailraft.accounts.addresses.rename_intents import CopyMark, SourceMark, without_marks
+from mailraft.accounts.addresses.rename_intents import (
+    CopyMark,
+    DeletionMark,
+    SourceMark,
+    without_marks,
+)
 from mailraft.accounts.addresses.resolver import DEPTH_MAX
+from mailraft.accounts.aliases import storage
+from mailraft.accounts.aliases.changes import ChangeGuard
+from mailraft.accounts.aliases.cleanup import ReferenceCleanup, redirect_references
 from mailraft.accounts.aliases.references import AliasChange
+from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.copy.journal import count_own_messages
 from mailraft.accounts.copy.mirror import AccountMirror, finish_handover
 from mailraft.accounts.copy.target import read_state
+from mailraft.accounts.domains.table import Domains
 from mailraft.accounts.renaming.intents import (
     BusyAccountError,
     RenameConflictError,
@@ -43,6 +54,7 @@ from mailraft.accounts.renaming.intents import (
 from mailraft.accounts.renaming.rights import copy_grants, transfer_rights
 from mailraft.accounts.renaming.settings import copy_settings
 from mailraft.accounts.shares.names import is_group_account
+from mailraft.accounts.shares.pointers import follow_renames
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.progress import ProgressBar
 from mailraft.v1 import account_pb2
@@ -94,6 +106,8 @@ class AccountRename:
         self._incarnation = ""  # This is that of the old account, once this run has marked it.
         self._copy: account_pb2.Account | None = None
         self.alias_changes: list[AliasChange] = []
+        # In these domains, the alias target `user@domain` refers to the account `user`.
+        self.local_domains: Domains = ()
         self.notes: list[str] = []
 
     async def check(self) -> account_pb2.Account:
@@ -130,7 +144,13 @@ class AccountRename:
             with contextlib.suppress(errors.EtagMismatchError, errors.AccountNotFoundError):
                 await self._set_marks(source, self._mark.to_attribute())
                 self._incarnation = source.incarnation
-                self._copy = await (self._adopt_copy(copy) if copy else self._create_copy(source))
+                try:
+                    self._copy = await (
+                        self._adopt_copy(copy) if copy else self._create_copy(source)
+                    )
+                except errors.AccountExistsError:
+                    await self._withdraw()
+                    raise
                 return
         raise self._make_busy_error()
 
@@ -166,6 +186,11 @@ class AccountRename:
                 return
         raise self._make_busy_error()
 
+    async def stop(self, source: account_pb2.Account) -> None:
+        """Keep any run from deleting the old account. Raises EtagMismatchError if it changed."""
+        self._level = (await self._client.capabilities()).feature_level
+        await self._set_marks(source, {})
+
     # ---- Before the copy -------------------------------------------------------------------------
 
     async def _inspect(self) -> tuple[account_pb2.Account | None, account_pb2.Account | None]:
@@ -182,6 +207,10 @@ class AccountRename:
             if copy is None or not await self._has_taken_over(copy, error):
                 raise
             return None, copy
+        if (deletion := DeletionMark.read(source)) and deletion.is_recent():
+            raise RenameConflictError(
+                f"{old} is being deleted", "if the deletion was interrupted, wait for five minutes"
+            )
         if (own := CopyMark.read(source)) and await self._is_copying(own):
             raise UnfinishedRenameError(own.old, old)
         if (mark := SourceMark.read(source)) and mark.new != new:
@@ -245,6 +274,19 @@ class AccountRename:
             freeze_ms=0 if self._level >= feature_levels.RENAMES else None,
         )
 
+    async def _withdraw(self) -> None:
+        """Remove this run's mark, which would block the account, if the new name was just taken."""
+        copy = await read_account(self._client, self.new)
+        mark = CopyMark.read(copy) if copy else None
+        if mark is not None and mark.old == self.old:
+            return  # Another run of this rename has made the copy.
+
+        async def remove_mark() -> None:
+            await self._set_marks(await self._read_source(), {})
+
+        with contextlib.suppress(RenameSupersededError):
+            await retry_on_conflict(self.old, remove_mark)
+
     async def _create_copy(self, source: account_pb2.Account) -> account_pb2.Account:
         replaced = await self._read_replaced_alias()
         if replaced and self._level < feature_levels.RENAMES:
@@ -275,7 +317,7 @@ class AccountRename:
         with AccountMirror(source_client, self.old, copy, on_progress=self._advance) as mirror:
             await self._catch_up_online(mirror)
             # An alias that contains its own address needs its account, so aliases change first.
-            await self._update_aliases()
+            await self._update_aliases(self._require_source)
             await self._catch_up_online(mirror)
             for _ in range(CATCH_UP_ROUNDS_MAX):
                 if mirror.is_sending():
@@ -390,34 +432,53 @@ class AccountRename:
 
     async def _set_alias(self, name: str, target: str) -> None:
         if self._level >= feature_levels.LOGINS:
-            await self._client.set_alias(name, [target])
+            await storage.create_if_unused(self._client, name, [target])
 
-    async def _update_aliases(self) -> None:
+    async def _update_aliases(self, guard: ChangeGuard) -> None:
         reported = {each.holder.name for each in self.alias_changes}
-        for change in await self._plan_aliases():
-            if change.targets != list(change.holder.targets):
-                await change.apply(self._client)
-                if change.holder.name not in reported:
-                    self.alias_changes.append(change)
+        planned = await self._plan_aliases()
+        cleanup = ReferenceCleanup(self._client, self.local_domains)
+        for change in planned:
+            await cleanup.apply(change, guard)
+        self.alias_changes += [each for each in cleanup.changes if each.holder.name not in reported]
+
+    async def _require_source(self, _: DirectoryEntry) -> bool:
+        await self._read_source()
+        return True
+
+    async def _has_old_name(self, _: DirectoryEntry) -> bool:
+        """Return whether a target with the old name still means the account, which still exists."""
+        if await read_account(self._client, self.old) is not None:
+            return False
+        return await follow_renames(self._client, self.new) is not None
 
     # ---- After the commit point ------------------------------------------------------------------
 
     async def _finish(self, *, keep_old_address: bool) -> int:
         old, new = self.old, self.new
-        await self._restore_alias(old, new)
+        if self._copy is None:  # Otherwise this run has made the alias, which may be deleted now.
+            await self._restore_alias(old, new)
         # This includes forwarding addresses of the account that name the account itself.
-        await self._update_aliases()
+        await self._update_aliases(self._has_old_name)
         account = await self._release(new)
         keep_old_address &= not is_group_account(old)  # A group has no address.
-        if not keep_old_address and await read_targets(self._client, old) == [new]:
-            await self._client.delete_alias(old)
+        if not keep_old_address:
+            await self._drop_old_address()
         return account.usage.messages
 
     async def _restore_alias(self, old: str, new: str) -> None:
         """Create the alias that is missing if a run below level 5 was killed after the deletion."""
         if not await read_targets(self._client, old):
-            with contextlib.suppress(errors.AccountExistsError):  # The name is in use again.
-                await self._set_alias(old, new)
+            await self._set_alias(old, new)
+
+    async def _drop_old_address(self) -> None:
+        alias = await storage.read_alias(self._client, self.old)
+        if alias.targets != (self.new,):
+            return
+        with contextlib.suppress(errors.EtagMismatchError):  # The name has found another use.
+            await storage.replace_targets(self._client, alias, ())
+            # The old address was a valid target until now.
+            await redirect_references(self._client, self.old, self.new, self.local_domains)
 
     async def _release(self, name: str) -> account_pb2.Account:
         """Turn a copy whose original no longer exists into an ordinary account, and return it."""

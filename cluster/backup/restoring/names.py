@@ -14,6 +14,7 @@ from mailraft.accounts.address_report import find_local_domains
 from mailraft.accounts.addresses import former_names
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences
+from mailraft.accounts.aliases.storage import create_if_unused
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.restoring.account import iter_account_ids
 from mailraft.cluster.backup.restoring.replay import RestoredShard
@@ -109,8 +110,7 @@ async def _create_alias(client: AsyncClient, name: str, targets: list[str]) -> N
         await client.get_alias(name)
     except errors.AliasNotFoundError:
         if targets:
-            with suppress(errors.AccountExistsError):
-                await client.set_alias(name, targets)
+            await create_if_unused(client, name, targets)
 
 
 async def _correct_forwarding(client: AsyncClient, change: AliasChange) -> None:

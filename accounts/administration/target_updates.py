@@ -1,0 +1,54 @@
+"""Surrounds a caller's write of targets with the checks against concurrent deletions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from mailraft.accounts.addresses.delimiter import use_delimiter
+from mailraft.accounts.addresses.directory import DirectoryEntry
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.errors import InvalidValueError
+from mailraft.accounts.administration.targets import build_checked_entry
+from mailraft.accounts.aliases.cleanup import verify_targets
+from mailraft.accounts.aliases.owners import TargetOwners
+
+
+class TargetUpdate:
+    """One attempt to replace the targets of an alias, or the forwarding addresses of an account."""
+
+    def __init__(self, context: AdminContext, before: DirectoryEntry) -> None:
+        self._context = context
+        self._before = before
+        directory = context.create_resolver().create_directory()
+        self._owners = TargetOwners(context.client, directory, before)
+        self._obsolete: list[str] = []
+
+    async def check(self, targets: Sequence[str], *, is_edit: bool = False) -> DirectoryEntry:
+        """Return the entry to store. Raises InvalidValueError.
+
+        In an edit, the caller sends back the stored targets. That is no request to connect the
+        target of a deleted account to the new owner of its name, so such a target is left out.
+        """
+        before = self._before
+        if is_edit:
+            await self._owners.look_up(before.targets)
+            self._obsolete = list(filter(self._owners.is_obsolete, targets))
+        remaining = [each for each in targets if each not in self._obsolete]
+        if self._obsolete and not remaining and not before.is_account:
+            raise InvalidValueError(
+                "all targets were meant for deleted accounts; delete the alias and create it again",
+                "targets",
+            )
+        if not remaining and not before.is_account:
+            raise InvalidValueError("an alias needs at least one target", "targets")
+        return await build_checked_entry(self._context, before, remaining, self._owners)
+
+    async def verify(self, stored: DirectoryEntry) -> list[str]:
+        """Correct the targets whose owners have gone since the check, and return all warnings."""
+        with use_delimiter(self._context.delimiter):
+            warnings = await verify_targets(self._context.client, stored, self._owners)
+        return warnings + [
+            f"{each} was removed, because it was meant for a deleted account; add it again if "
+            "its new owner should receive this mail"
+            for each in self._obsolete
+        ]

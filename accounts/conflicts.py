@@ -1,0 +1,29 @@
+"""Repeats a read and the conditional write that depends on it, until no other writer intervenes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+from mailraft.wire import errors
+
+ATTEMPTS_MAX: Final = 50
+_BACKOFF_STEP_S: Final = 0.02
+_T = TypeVar("_T")
+
+
+async def retry_on_conflict(name: str, attempt: Callable[[], Awaitable[_T]], etag: str = "") -> _T:
+    """Call `attempt` until its precondition holds, or raise OverloadedError.
+
+    A caller who has supplied an `etag` gets the EtagMismatchError, and must decide again.
+    """
+    for number in range(ATTEMPTS_MAX):
+        try:
+            return await attempt()
+        except (errors.EtagMismatchError, errors.StateMismatchError) as error:
+            if etag and isinstance(error, errors.EtagMismatchError):
+                raise
+        await asyncio.sleep(random.uniform(0, number * _BACKOFF_STEP_S))
+    raise errors.OverloadedError(f"{name} keeps changing; try again in a moment")
