@@ -174,7 +174,7 @@ async def _create(
             return CreatedAccount(await context.find_changeable_account(name), [])
     with use_delimiter(context.delimiter):
         try:
-            former = await FormerAddress.find(context.client, name, context.policy.domains)
+            former = await FormerAddress.find(context.client, name, context.domain_table)
             async with reserve_name(context, name, is_alias=False, replaces_alias=bool(former)):
                 account = await _store(context, name, wanted, attributes, former, dry_run=dry_run)
         except errors.AccountExistsError as error:
@@ -210,6 +210,7 @@ async def _store(
         attributes=attributes,
         undelete_window_ms=wanted.undelete_window_ms or 0,
         replaced_alias_targets=[former.target] if former else (),
+        new_owner=former is not None and former.can_detach,
     )
 
 

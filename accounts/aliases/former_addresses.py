@@ -14,10 +14,12 @@ from typing import Self
 from mailraft.accounts.addresses.former_names import is_former_name
 from mailraft.accounts.addresses.rename_intents import CopyMark, get_domain_intent_name
 from mailraft.accounts.aliases.cleanup import redirect_references
-from mailraft.accounts.aliases.references import AliasChange, AliasReference, AliasReferences
+from mailraft.accounts.aliases.references import AliasChange, AliasReference
+from mailraft.accounts.aliases.warnings import load_references
 from mailraft.accounts.domains.table import Domains
 from mailraft.accounts.renaming.intents import get_domain, read_account, read_targets
-from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.accounts.renaming.tracing import read_deletion_time_ms
+from mailraft.client import AsyncClient, errors
 from mailraft.wire import feature_levels
 
 
@@ -26,13 +28,16 @@ class FormerAddress:
     """An alias that a rename has made, and the other aliases that lead to it.
 
     `ambiguous` holds the targets that lead to it only if a gateway treats their domain as local.
+    With `can_detach`, the store can keep such targets from reaching the new account.
     """
 
     name: str
     target: str
     changes: list[AliasChange]
     ambiguous: list[AliasReference]
-    domains: Domains = ()
+    domains: Domains
+    can_detach: bool
+    warnings: list[str]
 
     @classmethod
     async def find(cls, client: AsyncClient, name: str, domains: Domains = ()) -> Self | None:
@@ -47,15 +52,18 @@ class FormerAddress:
         if level < feature_levels.RENAMES:
             return None
         await _check_finished(client, name, target)
-        references = await AliasReferences.load_for_name(client, name, domains)
+        can_detach = level >= feature_levels.NEW_OWNERS
+        references, warnings = await load_references(client, domains, name=name)
+        if warnings and not can_detach:
+            raise errors.AccountExistsError(f"{name} is an alias of {target}, and {warnings[0]}")
         ambiguous = await references.find_ambiguous(name)
-        if ambiguous:
+        if ambiguous and not can_detach:
             raise errors.AccountExistsError(
                 f"the alias {ambiguous[0].holder.name} has the target {ambiguous[0].target}, "
                 f"which may mean {target}; change that target, or delete the alias {name}"
             )
         changes = await references.plan_rename(name, target)
-        return cls(name, target, changes, ambiguous, references.domains)
+        return cls(name, target, changes, ambiguous, references.domains, can_detach, warnings)
 
     async def redirect_aliases(self, client: AsyncClient) -> None:
         """Point the aliases that use the old name at the renamed account."""
@@ -67,7 +75,7 @@ class FormerAddress:
             f"the new account replaces the alias {self.name}, which a rename left: mail and "
             f"logins for this name no longer reach {self.target}"
         )
-        sentences = [summary]
+        sentences = [summary, *self.warnings]
         sentences += [
             f"the alias {each.holder.name} now names {self.target} instead of {self.name}"
             for each in self.changes
@@ -91,7 +99,7 @@ async def _find_renamed_account(client: AsyncClient, name: str) -> str | None:
     if len(alias.targets) != 1:
         return None
     target = alias.targets[0]
-    deleted_ms = await _read_deletion_time_ms(client, name)
+    deleted_ms = await read_deletion_time_ms(client, name)
     if deleted_ms == alias.created_time_ms:  # One command has made both changes.
         return target
     # A second rename or a restore has written the alias again.
@@ -105,14 +113,6 @@ async def _find_renamed_account(client: AsyncClient, name: str) -> str | None:
         errors.UnimplementedError,
     ):
         return None
-
-
-async def _read_deletion_time_ms(client: AsyncClient, name: str) -> int:
-    try:
-        await client.get_account(name, consistency=Consistency.LINEARIZABLE)
-    except errors.AccountNotFoundError as error:
-        return int(error.metadata.get("deleted_time_ms", 0))
-    raise errors.AccountExistsError("an account with this id already exists")
 
 
 async def _check_finished(client: AsyncClient, name: str, target: str) -> None:

@@ -56,6 +56,11 @@ async def preview_account_rename(
         warnings.append(f"{new} will not be an admin until you run `mailraft admin add` for it")
     if await read_account(client, new) is None and not await read_targets(client, new):
         warnings += await NewNameCheck(client).check_account(new, replacing=old)
+    rename = AccountRename(client, old, new)
+    rename.local_domains = references.domains
+    await rename.check()
+    if rename.former_address is not None:
+        warnings += rename.former_address.describe()
     return RenameResult(messages, await _plan_aliases(references, old, new), warnings)
 
 
@@ -87,6 +92,7 @@ async def rename_account(
         return await _plan_aliases(references, old, new)
 
     rename = AccountRename(client, old, new, bar, operator, plan_aliases)
+    rename.local_domains = local_domains
     await rename.prepare()
     created_s = time.monotonic()
     messages = await rename.run(keep_old_address=keep_old_address)

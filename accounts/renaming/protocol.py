@@ -35,6 +35,7 @@ from mailraft.accounts.addresses.resolver import DEPTH_MAX
 from mailraft.accounts.aliases import storage
 from mailraft.accounts.aliases.changes import ChangeGuard
 from mailraft.accounts.aliases.cleanup import ReferenceCleanup, redirect_references
+from mailraft.accounts.aliases.former_addresses import FormerAddress
 from mailraft.accounts.aliases.references import AliasChange
 from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.copy.journal import count_own_messages
@@ -109,6 +110,7 @@ class AccountRename:
         # In these domains, the alias target `user@domain` refers to the account `user`.
         self.local_domains: Domains = ()
         self.notes: list[str] = []
+        self.former_address: FormerAddress | None = None
 
     async def check(self) -> account_pb2.Account:
         """Return the account that holds the mail at present, without changing anything.
@@ -250,7 +252,11 @@ class AccountRename:
             )
 
     async def _read_replaced_alias(self) -> list[str]:
-        """Return the targets of an alias with the new name, which must lead to the old account."""
+        """Return the targets of an alias with the new name, which must be replaceable.
+
+        It must lead to the old account, or be the former name of another account.
+        """
+        self.former_address = None
         targets = following = await read_targets(self._client, self.new)
         for _ in range(DEPTH_MAX):
             if len(following) != 1:
@@ -259,11 +265,14 @@ class AccountRename:
                 return targets
             with contextlib.suppress(errors.BadFieldError):  # A target may be too long for a name.
                 following = await read_targets(self._client, following[0])
-        if targets:
+        if not targets:
+            return []
+        self.former_address = await FormerAddress.find(self._client, self.new, self.local_domains)
+        if self.former_address is None:
             raise errors.AccountExistsError(
                 f"{self.new} is an alias that does not deliver only to {self.old}"
             )
-        return []
+        return [self.former_address.target]
 
     async def _set_marks(self, account: account_pb2.Account, marks: dict[str, str]) -> None:
         """Replace the marks of an account, and end any freeze that an earlier run has left."""
@@ -292,6 +301,8 @@ class AccountRename:
         if replaced and self._level < feature_levels.RENAMES:
             await self._client.delete_alias(self.new)
             replaced = []
+        if former := self.former_address:
+            await former.redirect_aliases(self._client)
         mark = CopyMark(self.old, source.incarnation)
         copy = await self._client.create_account(
             self.new,
@@ -299,6 +310,8 @@ class AccountRename:
             attributes=without_marks(source.attributes) | mark.to_attribute(),
             undelete_window_ms=source.undelete_window_ms,
             replaced_alias_targets=replaced,
+            # With clock skew, this could also detach the targets that the rename writes next.
+            new_owner=bool(former and (former.ambiguous or former.warnings)),
         )
         if source.disabled:
             await self._client.disable_account(self.new)
