@@ -30,7 +30,6 @@ include /etc/ldap/schema/cosine.schema
 include /etc/ldap/schema/inetorgperson.schema
 modulepath /usr/lib/ldap
 moduleload back_mdb
-moduleload retcode
 objectclass ( 1.1.2.1 NAME 'contact' AUXILIARY )
 allow bind_anon_dn
 {tls}
@@ -41,14 +40,6 @@ subordinate
 directory {directory}/disabled
 dbnosync
 restrict bind
-# With this overlay, a bind as this entry fails with noSuchObject, although a search finds it.
-database mdb
-suffix uid=hidden,ou=people,dc=example,dc=org
-subordinate
-directory {directory}/hidden
-dbnosync
-overlay retcode
-retcode-indir
 database mdb
 suffix dc=example,dc=org
 directory {directory}
@@ -66,7 +57,6 @@ PEOPLE = {
     "cn=Partner": "objectClass: contact\nmail: partner@example.org",
     "cn=Carol in the address book": "objectClass: contact\nmail: carol@example.org",
     "uid=disabled": "uid: disabled\nmail: off@example.org",
-    "uid=hidden": "objectClass: errAuxObject\nmail: hidden@example.org\nerrCode: 32\nerrOp: bind",
     "uid=alice": "uid: alice\nmail: Alice@Example.org",
     r"cn=Müller\, Bob": "uid: bob\nmail: bob@example.org\nemployeeNumber: 007",
     "uid=carol": "uid: carol\nmail: carol@example.org",
@@ -98,7 +88,6 @@ class Slapd:
         configuration = directory / "slapd.conf"
         configuration.write_text(CONFIGURATION.format(directory=directory, tls=keys if tls else ""))
         (directory / "disabled").mkdir()
-        (directory / "hidden").mkdir()
         (directory / "password").write_text("service\n")
         entries = self._format_entries().encode()
         subprocess.run([SLAPD, "-T", "add", "-q", "-f", configuration], input=entries, check=True)

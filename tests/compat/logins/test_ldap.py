@@ -21,6 +21,7 @@ from tests.compat.logins.directory_server import (
 
 from login_settings import build_backend
 from mailraft.cluster.ops.certs import authority
+from mailraft.gateway.auth import ldap_worker
 from mailraft.gateway.auth.authenticator import (
     Accepted,
     AuthenticationRequest,
@@ -119,10 +120,26 @@ async def test_a_contact_is_not_a_user(slapd: Slapd) -> None:
 
 
 async def test_a_disabled_user_is_not_an_outage(slapd: Slapd) -> None:
-    """The result code 53 of FreeIPA and 389 Directory Server rejects the login, as 32 does."""
+    """The result code 53 of FreeIPA and 389 Directory Server rejects the login."""
     async with connect(slapd) as backend:
         assert await log_in(backend, "off@example.org") is Refusal.REJECTED
-        assert await log_in(backend, "hidden@example.org") is Refusal.REJECTED
+
+
+async def test_result_codes_about_the_user_reject_a_bind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A missing entry and a forbidden bind are rejections, while a busy server is an outage."""
+    error = pytest.importorskip("bonsai").LDAPError()
+    directory = ldap_worker._Directory(ldap_worker.LdapOptions((), BASE_DN, "", "", "mail"))
+
+    def fail(*_: str) -> None:
+        raise error
+
+    monkeypatch.setattr(directory, "_connect", fail)
+    for code in (32, 50):
+        error.code = code
+        assert not directory._bind("", "uid=alice", PASSWORD)
+    error.code = 51
+    with pytest.raises(ldap_worker._ServerError, match="result code 51"):
+        directory._bind("", "uid=alice", PASSWORD)
 
 
 async def test_another_attribute_names_the_account(slapd: Slapd) -> None:
