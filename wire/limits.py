@@ -83,3 +83,7 @@ LAST_LOGIN_RESOLUTION_MS = 3_600_000
 
 GROUPS_PER_PRINCIPAL_MAX = 128
 RIGHTS_CHANGES_MAX = 1_000  # This limits one call of SetRights.
+
+# A shard is split at these values, unless the cluster settings have others.
+DEFAULT_SPLIT_BYTES = 32 * 1024**3
+DEFAULT_SPLIT_WRITES_PER_S = 500

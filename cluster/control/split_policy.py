@@ -18,9 +18,8 @@ from mailraft.node.common.interfaces import (
 from mailraft.node.engine.backend import DiskUsage
 from mailraft.node.engine.disk_space import is_nearly_full
 from mailraft.v1 import admin_pb2, cluster_pb2, job_pb2
+from mailraft.wire.limits import DEFAULT_SPLIT_BYTES, DEFAULT_SPLIT_WRITES_PER_S
 
-DEFAULT_SPLIT_BYTES = 32 * 1024**3
-DEFAULT_SPLIT_WRITES_PER_S = 500
 # Disks can be balanced only with several shards per node. Until there are this many, shards are
 # split at a fraction of the usual size, while that is still cheap.
 EARLY_SHARDS_PER_NODE, EARLY_SIZE_DIVISOR = 4, 64

@@ -9,10 +9,14 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli import describe
+from mailraft.cluster.cli.quantities import parse_size_with_warning
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, admin_command
 from mailraft.cluster.errors import SettingsError
-from mailraft.cluster.quantities import parse_duration_ms, parse_size
+from mailraft.cluster.quantities import parse_duration_ms
+from mailraft.node.cold import settings as cold_settings
+from mailraft.node.mailstore.rules import UNDELETE_WINDOW_DEFAULT_MS
 from mailraft.v1 import admin_pb2
+from mailraft.wire import limits
 
 app = typer.Typer(
     help="Cluster-wide settings: get, set.", no_args_is_help=True, rich_markup_mode=None
@@ -27,15 +31,30 @@ class ClusterSetting:
     description: str
     format: Callable[[int], str]
     parse: Callable[[str], int]
+    default: int = 0  # This value applies while the field is 0.
+    zero_word: str = ""  # Without a default, this word says what 0 means.
 
     @property
     def name(self) -> str:
         return self.field.removesuffix("_ms")
 
+    def format_effective(self, value: int) -> str:
+        """Format the value that applies, in a form that `parse_typed` accepts."""
+        if not value and self.zero_word:
+            return self.zero_word
+        return self.format(value or self.default)
+
+    def parse_typed(self, text: str) -> int:
+        """Parse a value, or a word that stands for 0. Raises ValueError."""
+        word = text.strip().lower()
+        if word and word == ("default" if self.default else self.zero_word):
+            return 0
+        return self.parse(text.strip())
+
 
 def _parse_number(text: str) -> int:
     if not text.isdecimal():
-        raise ValueError("expected a number")
+        raise ValueError("expected a number in digits only")
     return int(text)
 
 
@@ -67,7 +86,7 @@ def _build_enum_converters(
 
         levels = getattr(common_pb2, enum)
         known = [format_value(each) for each in levels.values() if each]
-        if text not in known:
+        if text.lower() not in known:
             raise ValueError(f"expected one of {', '.join(known)}")
         value: int = levels.Value(prefix + text.upper())
         return value
@@ -80,9 +99,11 @@ def _format_flag(value: int) -> str:
 
 
 def _parse_flag(text: str) -> int:
-    if text not in {"yes", "no"}:
-        raise ValueError("expected yes or no")
-    return text == "yes"
+    if text.lower() in ("yes", "true", "on"):
+        return True
+    if text.lower() in ("no", "false", "off"):
+        return False
+    raise ValueError("expected yes or no")
 
 
 # The settings that this version implements. mailraft.v1.Settings declares more.
@@ -93,9 +114,10 @@ SETTINGS = (
     ),
     ClusterSetting(
         "replace_after_ms",
-        "downtime before a node is replaced; 0: never",
+        "downtime before a node is replaced",
         _format_duration,
         parse_duration_ms,
+        zero_word="never",
     ),
     ClusterSetting(
         "purge_when_full",
@@ -107,28 +129,39 @@ SETTINGS = (
         "auto_split", "whether shards split and move automatically", _format_flag, _parse_flag
     ),
     ClusterSetting(
-        "split_bytes", "size at which a shard is split; 0: 32G", _format_size, parse_size
+        "split_bytes",
+        "size at which a shard is split",
+        _format_size,
+        parse_size_with_warning,
+        default=limits.DEFAULT_SPLIT_BYTES,
     ),
     ClusterSetting(
-        "split_writes_per_s", "write rate at which a shard is split; 0: 500", str, _parse_number
+        "split_writes_per_s",
+        "write rate at which a shard is split",
+        str,
+        _parse_number,
+        default=limits.DEFAULT_SPLIT_WRITES_PER_S,
     ),
     ClusterSetting(
         "undelete_window_ms",
-        "how long expunged mail can be undeleted; 0: 7d",
+        "how long expunged mail can be undeleted",
         _format_duration,
         parse_duration_ms,
+        default=UNDELETE_WINDOW_DEFAULT_MS,
     ),
     ClusterSetting(
         "trash_expunge_after_ms",
-        "time in Trash until mail is expunged; 0: never",
+        "time in Trash until mail is expunged",
         _format_duration,
         parse_duration_ms,
+        zero_word="never",
     ),
     ClusterSetting(
         "junk_expunge_after_ms",
-        "time in Junk until mail is expunged; 0: never",
+        "time in Junk until mail is expunged",
         _format_duration,
         parse_duration_ms,
+        zero_word="never",
     ),
     ClusterSetting(
         "default_consistency",
@@ -147,38 +180,56 @@ SETTINGS = (
         _parse_flag,
     ),
     ClusterSetting(
-        "default_max_bytes", "storage quota of new accounts; 0: none", _format_size, parse_size
+        "default_max_bytes",
+        "storage quota of new accounts",
+        _format_size,
+        parse_size_with_warning,
+        zero_word="none",
     ),
     ClusterSetting(
-        "default_max_messages", "message quota of new accounts; 0: none", str, _parse_number
+        "default_max_messages",
+        "message quota of new accounts",
+        str,
+        _parse_number,
+        zero_word="none",
     ),
     ClusterSetting(
         "cold_after_ms",
-        "age at which bodies move to the bucket; 0: never",
+        "age at which bodies move to the bucket",
         _format_duration,
         parse_duration_ms,
+        zero_word="never",
     ),
     ClusterSetting(
         "cold_recall", "whether cold bodies are brought back", _format_flag, _parse_flag
     ),
     ClusterSetting(
         "cold_grace_ms",
-        "how long an unused pack is kept; 0: 1d",
+        "how long an unused pack is kept",
         _format_duration,
         parse_duration_ms,
+        default=cold_settings.GRACE_MS_DEFAULT,
     ),
     ClusterSetting(
         "cold_repack_after_ms",
-        "how long a pack may contain deleted mail; 0: 30d",
+        "how long a pack may contain deleted mail",
         _format_duration,
         parse_duration_ms,
+        default=cold_settings.REPACK_AFTER_MS_DEFAULT,
     ),
-    ClusterSetting("cold_pack_bytes", "target size of a pack; 0: 32M", _format_size, parse_size),
+    ClusterSetting(
+        "cold_pack_bytes",
+        "target size of a pack",
+        _format_size,
+        parse_size_with_warning,
+        default=cold_settings.PACK_BYTES_DEFAULT,
+    ),
     ClusterSetting(
         "cold_pack_wait_ms",
-        "how long bodies wait for a full pack; 0: 1d",
+        "how long bodies wait for a full pack",
         _format_duration,
         parse_duration_ms,
+        default=cold_settings.PACK_WAIT_MS_DEFAULT,
     ),
 )
 
@@ -191,7 +242,8 @@ async def get(
 ) -> None:
     """Show the cluster-wide settings.
 
-    In JSON output, durations are in milliseconds.
+    The table has the values that apply. JSON has the stored ones, in which 0 can stand for a
+    default, and durations are in milliseconds.
 
     Example: mailraft settings get
     """
@@ -199,11 +251,11 @@ async def get(
     current = await session.operator.settings()
     if requested is not None:
         value = getattr(current, requested.field)
-        session.print_result(requested.format(value), {requested.field: value})
+        session.print_result(requested.format(value or requested.default), {requested.field: value})
         return
     session.print_result(f"settings etag={current.etag}", _to_json(current))
     rows: list[tuple[object, ...]] = [
-        (each.name, each.format(getattr(current, each.field)), each.description)
+        (each.name, each.format_effective(getattr(current, each.field)), each.description)
         for each in SETTINGS
     ]
     session.print_table(("SETTING", "VALUE", "MEANING"), rows)
@@ -223,6 +275,8 @@ async def set_(
 ) -> None:
     """Change cluster-wide settings atomically.
 
+    The value 0 means `never` or `none` where a setting accepts that word, and otherwise `default`.
+
     Example: mailraft settings set replace_after=30m concurrent_moves=4
     """
     from mailraft.cluster.cli.operate.expiry_warnings import warn_of_unusual_mailboxes
@@ -233,7 +287,7 @@ async def set_(
         name, _, text = change.partition("=")
         setting = _find_setting(name)
         try:
-            setattr(requested, setting.field, setting.parse(text))
+            setattr(requested, setting.field, setting.parse_typed(text))
         except ValueError as error:
             raise SettingsError(f"invalid value for {name}: {error}, not {text!r}") from None
         fields.append(setting.field)
@@ -244,7 +298,8 @@ async def set_(
     changed = []
     for each in SETTINGS:
         if each.field in fields:
-            old, new = (each.format(getattr(version, each.field)) for version in (before, after))
+            old = each.format(getattr(before, each.field) or each.default)
+            new = each.format(getattr(after, each.field) or each.default)
             changed.append(f"{each.name} {old}→{new}")
     session.print_result(", ".join(changed), _to_json(after), dry=dry_run)
 

@@ -351,6 +351,15 @@ def test_settings(fake: FakeCluster) -> None:
     ]
 
 
+def test_settings_show_the_values_that_apply(fake: FakeCluster) -> None:
+    """A stored 0 is shown as what it means, and `settings set` accepts what is shown."""
+    values = dict(line.split()[:2] for line in run_for_lines("settings", "get") if line)
+    assert values["undelete_window"] == "7d"
+    assert values["trash_expunge_after"] == "never"
+    run_for_lines("settings", "set", "replace_after=Never", "split_bytes=default")
+    assert fake.changed == [("settings", {"replace_after_ms": 0, "split_bytes": 0})]
+
+
 @pytest.mark.parametrize(
     ("change", "expected_text"),
     [
@@ -361,6 +370,7 @@ def test_settings(fake: FakeCluster) -> None:
         ("default_ack=most", "expected one of accepted, quorum, replicas, each_zone, all"),
         ("allow_accepted=1", "expected yes or no"),
         ("default_max_bytes=much", "expected a size"),
+        ("undelete_window=never", "expected a duration with a unit"),
         ("nothing=1", "unknown setting 'nothing'"),
     ],
 )
