@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -11,7 +11,7 @@ from mailraft.accounts.restored_expiry import describe_expiry, withhold_expiry
 from mailraft.accounts.undelete.tree import MailboxPath, RecoverableTree, format_path
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import SettingsError
-from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2, message_service_pb2
+from mailraft.v1 import account_pb2, common_pb2, mailbox_pb2, message_pb2, message_service_pb2
 from mailraft.wire import errors, expiry, feature_levels, tokens
 
 # All planned messages are in memory, so only the beginning of each subject is kept.
@@ -42,7 +42,8 @@ class UndeletePlan:
     """The mailboxes that an undelete creates, and its messages in their original order.
 
     `missing` holds the properties of each mailbox to create, parents first. `existing` holds the
-    ids of the account's current mailboxes.
+    ids of the account's current mailboxes. `substitutes` are those of them that receive the mail of
+    a deleted mailbox.
     """
 
     account: account_pb2.Account
@@ -51,6 +52,7 @@ class UndeletePlan:
     messages: list[PlannedMessage] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     ignores_quota: bool = False
+    substitutes: set[MailboxPath] = field(default_factory=set)
 
     def count_messages(self) -> dict[MailboxPath, int]:
         """Return the number of messages for each mailbox that is created or filled, by path."""
@@ -66,6 +68,7 @@ async def plan_undelete(
     since_ms: int | None = None,
     ignore_quota: bool = False,
     max_messages: int | None = None,
+    within: Collection[str] | None = None,
 ) -> UndeletePlan:
     """Plan the undelete of a mailbox with its descendants, or of all mailboxes.
 
@@ -73,29 +76,27 @@ async def plan_undelete(
     deleted mailboxes get the messages that they had when they were deleted. Raises OverQuotaError
     if the messages do not fit, unless `ignore_quota` is set and the cluster supports that. Raises
     UnimplementedError if a server is older than 0.6.0, and LimitReachedError if there are more
-    than `max_messages`.
+    than `max_messages`. `within` restricts the undelete to the messages of some existing mailboxes.
     """
     if since_ms is None and not mailbox:
         raise SettingsError(
             "neither a time nor a mailbox was specified", "add --since or --mailbox"
         )
-    account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
-    client = client.for_incarnation(account_id, account.incarnation)
-    existing = await client.list_mailboxes(account_id)
-    tree = RecoverableTree(existing, await client.list_deleted_mailboxes(account_id))
-    plan = UndeletePlan(
-        account, {tree.paths[key]: key for key in tree.existing}, ignores_quota=ignore_quota
-    )
+    plan, tree = await _begin_plan(client, account_id)
+    plan.ignores_quota = ignore_quota
+    client = client.for_incarnation(account_id, plan.account.incarnation)
     selected = tree.select(mailbox, since_ms or 0) if mailbox else set()
     planner = _Planner(plan, tree, selected)
     async for expunged in _list_messages(client, account_id, tree, selected, since_ms):
-        planner.add_message(expunged)
+        if is_within(expunged.message, within):
+            planner.add_message(expunged)
         if max_messages is not None and len(planner) > max_messages:
             raise errors.LimitReachedError(
                 f"nothing was restored, because there are more than {max_messages:,} messages; "
                 "choose fewer, or ask an administrator to restore them"
             )
     planner.finish()
+    planner.report_absent_messages()
     planner.limit_expiry(expiry.get_default_ages((await client.cluster_map()).policy))
     if mailbox and not plan.messages and not plan.missing:
         others = {format_path(tree.paths[key]) for key in tree.list_namesakes(mailbox)}
@@ -107,6 +108,44 @@ async def plan_undelete(
             plan.warnings.append(f"{mailbox} was not deleted; to restore its messages, add --since")
     await _check_quota(client, plan, ignore_quota=ignore_quota)
     return plan
+
+
+async def plan_undelete_by_id(
+    client: AsyncClient,
+    account_id: str,
+    message_ids: Sequence[str],
+    *,
+    within: Collection[str] | None = None,
+) -> UndeletePlan:
+    """Plan the undelete of some messages, and of their deleted mailboxes without other messages."""
+    plan, tree = await _begin_plan(client, account_id)
+    client = client.for_incarnation(account_id, plan.account.incarnation)
+    planner = _Planner(plan, tree, set())
+    preview = await client.undelete_messages(account_id, message_ids, validate_only=True)
+    for message in preview.messages:
+        if is_within(message, within):
+            planner.add_message(message_service_pb2.ExpungedMessage(message=message))
+    planner.finish()
+    planner.limit_expiry(expiry.get_default_ages((await client.cluster_map()).policy))
+    if len(plan.messages) < len(set(message_ids)):
+        plan.warnings.append("the others were already restored or have expired")
+    await _check_quota(client, plan, ignore_quota=False)
+    return plan
+
+
+def is_within(message: message_pb2.Message, mailbox_ids: Collection[str] | None) -> bool:
+    """Return whether an expunged message was only in these mailboxes. None stands for all."""
+    return mailbox_ids is None or all(
+        each.mailbox_id in mailbox_ids for each in message.memberships
+    )
+
+
+async def _begin_plan(client: AsyncClient, account_id: str) -> tuple[UndeletePlan, RecoverableTree]:
+    account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
+    client = client.for_incarnation(account_id, account.incarnation)
+    existing = await client.list_mailboxes(account_id)
+    tree = RecoverableTree(existing, await client.list_deleted_mailboxes(account_id))
+    return UndeletePlan(account, {tree.paths[key]: key for key in tree.existing}), tree
 
 
 async def _list_messages(
@@ -164,6 +203,8 @@ class _Planner:
         kept = [each.mailbox_id for each in message.memberships if each.mailbox_id in tree.existing]
         destinations = tuple(dict.fromkeys(tree.paths[key] for key in (*replaced, *kept)))
         self._without_mailbox += not destinations
+        substitutes = [tree.paths[key] for key in replaced] if destinations else [self._inbox]
+        self._plan.substitutes.update(each for each in substitutes if each in self._plan.existing)
         first = min(chosen, key=lambda each: each.mailbox_id not in replaced)
         self._messages[message.id] = PlannedMessage(
             (tokens.parse_mailbox_id(first.mailbox_id), first.uid),
@@ -187,6 +228,15 @@ class _Planner:
         }
         for path in sorted(needed - plan.existing.keys()):
             plan.missing[path] = properties.get(path, mailbox_pb2.Mailbox(subscribed=True))
+        if self._without_mailbox:
+            plan.warnings.append(
+                f"{self._without_mailbox} messages go to {format_path(self._inbox)}, because the "
+                "name of their deleted mailbox was not recorded"
+            )
+
+    def report_absent_messages(self) -> None:
+        plan = self._plan
+        tree = self._tree
         for key in sorted(self._restored_ids, key=tree.paths.__getitem__):
             total = tree.deleted[key].mailbox.total_messages
             if (absent := total - self._found_at_deletion[key]) > 0:
@@ -195,11 +245,6 @@ class _Planner:
                     "undeleted: they were already restored, remained in another mailbox, or were "
                     "purged because the account's expunged mail exceeded its quota"
                 )
-        if self._without_mailbox:
-            plan.warnings.append(
-                f"{self._without_mailbox} messages go to {format_path(self._inbox)}, because the "
-                "name of their deleted mailbox was not recorded"
-            )
 
     def limit_expiry(self, default_ages: Mapping[int, int]) -> None:
         """Leave the new mailboxes without an age, and warn of the existing ones that have one."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from mailraft.accounts.undelete.plan import SUBJECT_MAX_CHARS
+from mailraft.accounts.undelete.plan import SUBJECT_MAX_CHARS, is_within
 from mailraft.accounts.undelete.tree import RecoverableTree, format_path
 from mailraft.client import AsyncClient
 from mailraft.v1.message_service_pb2 import ExpungedMessage
+from mailraft.wire.addresses import ascii_domain, unicode_domain
 
 SEARCHED_MESSAGES_MAX: Final = 5000
 
@@ -34,12 +35,19 @@ class RecentDeletions(NamedTuple):
 
 
 async def list_recent_deletions(
-    client: AsyncClient, account_id: str, search: str, limit: int, cursor: str = ""
+    client: AsyncClient,
+    account_id: str,
+    search: str,
+    limit: int,
+    cursor: str = "",
+    *,
+    within: Collection[str] | None = None,
 ) -> RecentDeletions:
     """Return a page of the deletions whose path, subject or sender contains `search`.
 
     Only the first page has mailboxes, at most `limit`. A page has fewer than twice that many
     messages. It ends after SEARCHED_MESSAGES_MAX were examined, even if none of them matched.
+    `within` restricts the result to the messages of some existing mailboxes.
     """
     tree = RecoverableTree(
         await client.list_mailboxes(account_id), await client.list_deleted_mailboxes(account_id)
@@ -49,7 +57,7 @@ async def list_recent_deletions(
     mailboxes = [
         RecentDeletion(key, paths[key], each.deleted_time_ms, messages=each.mailbox.total_messages)
         for key, each in tree.deleted.items()
-        if not cursor and search in paths[key].casefold()
+        if within is None and not cursor and search in paths[key].casefold()
     ]
     has_more, mailboxes = len(mailboxes) > limit, mailboxes[:limit]
     messages: list[RecentDeletion] = []
@@ -57,9 +65,12 @@ async def list_recent_deletions(
     for _ in range(0, SEARCHED_MESSAGES_MAX, limit):
         page = await client.list_expunged_page(account_id, page_size=limit, page_token=cursor)
         for expunged in page.messages:
+            if not is_within(expunged.message, within):
+                continue
             unfinished.update(each.mailbox_id for each in expunged.message.memberships)
             found = _describe_message(expunged, paths)
-            if any(search in each.casefold() for each in (found.path, found.subject, found.sender)):
+            texts = (found.path, found.subject, found.sender, *_spell_senders(expunged))
+            if any(search in each.casefold() for each in texts):
                 messages.append(found)
         cursor = page.next_page_token
         if not cursor or len(messages) >= limit:
@@ -70,6 +81,16 @@ async def list_recent_deletions(
     existing = {paths[key] for key in tree.existing}
     mailboxes = [each for each in mailboxes if each.id in unfinished or each.path not in existing]
     return RecentDeletions(mailboxes, messages, has_more)
+
+
+def _spell_senders(expunged: ExpungedMessage) -> list[str]:
+    """Return the address of the first author with both spellings of its domain."""
+    authors = [each for each in expunged.message.derived.envelope.from_addrs if each.host]
+    return [
+        f"{author.mailbox}@{spell(author.host)}"
+        for author in authors[:1]
+        for spell in (ascii_domain, unicode_domain)
+    ]
 
 
 def _describe_message(expunged: ExpungedMessage, paths: Mapping[str, str]) -> RecentDeletion:

@@ -106,6 +106,12 @@ CASES = {
     "POST /admin/accounts/shares/revoke": _manage(_NAME + "&id={share}"),
     "GET /admin/accounts/out-of-office": _manage(_NAME),
     "POST /admin/accounts/out-of-office": _manage(_NAME, text_body="Away"),
+    "GET /admin/teams/deleted": _manage("team={team}"),
+    "POST /admin/teams/deleted/messages": _manage(
+        "team={team}", **{"message-{deleted_mail}": "on"}
+    ),
+    "POST /admin/teams/deleted/folder": _manage("team={team}", id="{deleted_mailbox}"),
+    "POST /admin/teams/deleted/period": _manage("team={team}", "{deleted_mail}", hours="1"),
     "POST /admin/accounts/quota": _manage(_NAME, max_bytes="1G"),
     "POST /admin/accounts/password": _manage(_NAME),
     "POST /admin/accounts/revoke": _manage(_NAME + "&device={device}"),

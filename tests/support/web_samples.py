@@ -5,7 +5,9 @@ from dataclasses import replace
 
 from mailraft.accounts.administration.accounts import create_team
 from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.groups import create_group
 from mailraft.accounts.queue.entries import EntryRef, QueueEntry, now_ms
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.accounts.shares.grants import AccessList
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.accounts.special_use import DEFAULT_MAILBOXES
@@ -46,6 +48,7 @@ ADMIN_PAGES = (
 DETAIL_PAGES = (
     "/admin/admins/edit",
     "/admin/groups/edit",
+    "/admin/teams/deleted",
     "/account/shares/edit",
     "/admin/accounts/shares",
     "/admin/accounts/shares/edit",
@@ -105,23 +108,31 @@ async def add_queued_mail(store, name, error="451 4.3.0 Try again later", **attr
     await store.write_documents(name, [document])
 
 
-async def add_company(store):
-    """Create the accounts of example.com, of which anna has something on every page."""
-    anna, ben = "anna@example.com", "ben@example.com"
+async def add_company(store, domain="example.com"):
+    """Create the accounts of a domain, of which anna has something on every page."""
+    anna = f"anna@{domain}"
+    ben = f"ben@{domain}"
     for name, percent in {"anna": 38, "ben": 84, "chiara": 12, "david": 97, "emeka": 55}.items():
-        await add_user(store, f"{name}@example.com", max_bytes=5 << 20)
-        await store.append(f"{name}@example.com", [make_message("Report", 52_000)] * percent)
-    await store.disable_account("emeka@example.com")
+        await add_user(store, f"{name}@{domain}", max_bytes=5 << 20)
+        await store.append(f"{name}@{domain}", [make_message("Report", 52_000)] * percent)
+    await store.disable_account(f"emeka@{domain}")
     projects = await store.create_mailbox(anna, "Projects")
     await store.append(anna, [make_message("Plan", 52_000)] * 14, projects.id)
     await store.set_password(anna, hash_password("device password"), name="Work phone")
     await add_deleted_mail(store, anna, ["Invoice 2041", "Invoice 2042"], "Invoices")
     await add_deleted_mail(store, anna, ["Your tickets to Lisbon", "Re: Draft of the contract"])
     await add_queued_mail(store, ben)
-    await store.set_alias("sales@example.com", [anna, ben])
-    await create_team(AdminContext.for_operator(store), "info@example.com", [anna, ben])
+    await store.set_alias(f"sales@{domain}", [anna, ben])
+    await create_team(AdminContext.for_operator(store), f"info@{domain}", [anna, ben])
     incarnation = (await store.get_account(anna)).incarnation
     await AccessList(store, anna, incarnation, SharingPolicy()).change(projects.id, ben, "lr")
+    await create_group(AdminContext.for_operator(store), f"staff@{domain}", [anna, ben])
+    owner = await store.get_account(f"chiara@{domain}")
+    access_list = AccessList(store, owner.account_id, owner.incarnation, SharingPolicy())
+    await access_list.change("", "group:staff", "lr")
+    await add_deleted_mail(store, f"info@{domain}", ["Order 7730"])
+    script = f'if header :contains "subject" "Invoice" {{ redirect "david@{domain}"; }}'
+    await AccountScripts(store, anna).put("roundcube", script.encode(), activate=True)
 
 
 async def add_odd_names(store):

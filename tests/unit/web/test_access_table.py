@@ -95,7 +95,10 @@ class AccessTable:
         """Return the values of a route's placeholders, in a new account by default."""
         account = account or (await self.add_account()).account_id
         kinds = {"account", *PLACEHOLDER.findall(f"{route.path} {CASES[route.name][1:]}")}
-        return {each: await self.add_object(each, account) for each in kinds}
+        deleted = kinds & {"deleted_mail", "deleted_mailbox"}
+        objects = {each: await self.add_object(each, account) for each in kinds - deleted}
+        owner = objects.get("team", account)
+        return objects | {each: await self.add_object(each, owner) for each in deleted}
 
     async def add_object(self, kind, account):  # noqa: C901
         store, name = self.store, f"{kind}-{account}"
