@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -115,6 +116,13 @@ async def create(
     print_warnings(created.warnings)
 
 
+def _parse_percent(text: str) -> int:
+    match = re.fullmatch(r"(100|[0-9]{1,2}) ?%?", text.strip())
+    if match is None:
+        raise typer.BadParameter(f"{text!r} is not a whole percentage from 0 to 100, such as 90%")
+    return int(match[1])
+
+
 @app.command("list")
 @client_command
 async def list_(
@@ -147,6 +155,19 @@ async def list_(
         list[str] | None,
         typer.Option("--domain", metavar="DOMAIN", help="List only this domain; can be repeated."),
     ] = None,
+    sort: Annotated[
+        Literal["name", "size", "fullness"],
+        typer.Option(help="Sort by name, or put the largest or the fullest accounts first."),
+    ] = "name",
+    min_used: Annotated[
+        int | None,
+        typer.Option(
+            parser=_parse_percent,
+            metavar="PERCENT",
+            help="List only accounts that use at least this share of a quota, for example 90%.",
+        ),
+    ] = None,
+    limit: Annotated[int | None, typer.Option(min=1, help="List only the first accounts.")] = None,
 ) -> None:
     """List accounts with their quotas, usage and last logins.
 
@@ -155,6 +176,7 @@ async def list_(
     Example: mailraft account list 'team-*'
     """
     from mailraft.accounts.listing import list_accounts
+    from mailraft.accounts.search import UsageSelection
 
     accounts = await list_accounts(
         session.client,
@@ -163,6 +185,8 @@ async def list_(
         only_disabled=disabled,
         text=search,
         domains=domain or None,
+        usage=UsageSelection(sort, min_used or 0),
+        limit=limit,
     )
     emit(session.output, [*map(_to_json, accounts)], HEADERS, [*map(_format_row, accounts)])
 
