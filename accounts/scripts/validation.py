@@ -7,7 +7,8 @@ import codecs
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 from mailraft.accounts.scripts.script_errors import (
     InvalidScriptError,
@@ -37,6 +38,7 @@ _BYTE_ORDER_MARKS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "UTF-16"),
 )
+_Result = TypeVar("_Result")
 
 
 class ValidScript(NamedTuple):
@@ -102,12 +104,17 @@ async def compile_in_thread(source: bytes, name: str) -> Script:
 
     Raises InvalidScriptError with one line for each error, and OverloadedError after a timeout.
     """
-    is_small = len(source) <= _SMALL_SCRIPT_MAX_BYTES
+    return await analyze_in_thread(partial(compile_script, source, name), len(source))
+
+
+async def analyze_in_thread(analyze: Callable[[], _Result], size_bytes: int) -> _Result:
+    """Call a function that parses a script of this size, with the errors of `compile_in_thread`."""
+    is_small = size_bytes <= _SMALL_SCRIPT_MAX_BYTES
     thread = _SMALL_SCRIPT_THREAD if is_small else _LARGE_SCRIPT_THREAD
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(COMPILE_TIMEOUT_S):
-            return await loop.run_in_executor(thread, compile_script, source, name)
+            return await loop.run_in_executor(thread, analyze)
     except TimeoutError:
         raise errors.OverloadedError("too many scripts are being compiled; retry later") from None
     except ScriptError as error:

@@ -17,7 +17,8 @@ _DOMAINS_PREFIX: Final = "domains/"
 _GATEWAY_SETTINGS: Final = f"{_DOMAINS_PREFIX}gateway-settings"
 _QUEUE_PREFIX: Final = "queue/"
 _WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/", "sieve/out-of-office/")
-_WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/")
+_WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/", "sieve/scripts/")
+_ACTIVE_SCRIPT: Final = "sieve/active"
 
 
 def check_web_request(request: Any) -> None:
@@ -88,10 +89,12 @@ def _is_queue_entry(name: str) -> bool:
 
 
 def _is_readable(name: str) -> bool:
-    return name.startswith(_WEB_READABLE) or _is_queue_entry(name)
+    return name.startswith(_WEB_READABLE) or name == _ACTIVE_SCRIPT or _is_queue_entry(name)
 
 
 def _is_writable(change: document_pb2.DocumentChange) -> bool:
+    if change.name == _ACTIVE_SCRIPT:
+        return change.HasField("delete")  # This deactivates a script, whereas a put activates one.
     if not change.name.startswith(_QUEUE_PREFIX):
         return change.name.startswith(_WEB_WRITABLE)
     # A put could give a message another recipient, and a due time would get a chunk listed.
