@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import use_delimiter
+from mailraft.accounts.addresses.typed import find_host_name_problem
+from mailraft.accounts.administration.accounts import CREATION_ATTRIBUTE
 from mailraft.accounts.administration.context import AdminContext, is_storable
 from mailraft.accounts.administration.errors import (
     AuthorityLimitError,
@@ -121,20 +123,34 @@ async def create_group(
     members: Sequence[str] = (),
     *,
     external: bool = False,
+    creation_id: str = "",
     dry_run: bool = False,
 ) -> GroupChange:
-    """Create a group. The login back ends decide who is in an external one."""
+    """Create a group. The login back ends decide who is in an external one.
+
+    A call with the same `creation_id` completes an interrupted one.
+    """
     name = name.removeprefix(names.COMMAND_GROUP_PREFIX)
     if not (context.is_operator or is_storable(name, limits.ACCOUNT_ID_MAX_BYTES)):
         raise InvalidValueError(f"{name!r} is not a valid group name", "name")
     if not context.authority.covers(name):
         domains = ", ".join(f"@{each}" for each in context.authority.domains or ()) or "none"
         raise NotPermittedError(f"the name must end in one of your domains: {domains}", "name")
+    _check_spelling(context, name)
+    existing = await read_group(context.client, name) if creation_id else None
+    if existing is not None and existing.attributes.get(CREATION_ATTRIBUTE) == creation_id:
+        context = context.for_incarnation(existing.account_id, existing.incarnation)
+        return await add_members(context, name, members)
     is_limited = not context.authority.is_global
     if is_limited and (await list_groups(context, limit=1)).total >= DELEGATED_GROUPS_MAX:
         raise AuthorityLimitError(f"your domains have {DELEGATED_GROUPS_MAX:,} groups already")
     create = partial(
-        groups.create_group, context.client, name, policy=build_policy(context), external=external
+        groups.create_group,
+        context.client,
+        name,
+        policy=build_policy(context),
+        external=external,
+        attributes={CREATION_ATTRIBUTE: creation_id} if creation_id else None,
     )
     try:
         with context.attribute_errors("name"):
@@ -182,6 +198,17 @@ async def delete_group(context: AdminContext, name: str, *, dry_run: bool = Fals
     if not dry_run:
         await groups.delete_group(context.client, group)
     return GroupChange(group, members.visible)
+
+
+def _check_spelling(context: AdminContext, name: str) -> None:
+    # The name of a directory's group can contain spaces, unlike that of an account.
+    local_part, at, domain = name.partition("@")
+    if not name.isprintable() or local_part != local_part.strip():
+        text = "the name must not contain invisible characters, or begin or end with a space"
+        context.refuse_or_warn(InvalidValueError(text, "name"))
+    elif at and (problem := find_host_name_problem(domain)):
+        text = f"{domain!r} is not a valid domain: {problem}"
+        context.refuse_or_warn(InvalidValueError(text, "name"))
 
 
 async def _check_visible(context: AdminContext, group: Account, member: str) -> None:

@@ -323,6 +323,6 @@ def _sort_letters(rights: str) -> str:
 def _build_unknown_error(identifier: str) -> UnknownGranteeError:
     # The message is the same in both cases, so that the names of other domains cannot be probed.
     return UnknownGranteeError(
-        f"the user or group {identifier!a} does not exist, or is in another domain",
+        f"the user or group {identifier!r} does not exist, or is in another domain",
         "create it first, or add --across-domains",
     )

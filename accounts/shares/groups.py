@@ -7,7 +7,7 @@ therefore audited, is bound to the member's incarnation, and follows renames and
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -43,6 +43,7 @@ async def create_group(
     policy: SharingPolicy,
     *,
     external: bool = False,
+    attributes: Mapping[str, str] | None = None,
     dry_run: bool = False,
 ) -> tuple[Account, list[str]]:
     """Create a group, and return it with its members. Raises SharingError or AccountExistsError."""
@@ -52,9 +53,11 @@ async def create_group(
         or not is_valid_name(account_id)
         or names.is_anyone_account(account_id)
     ):
-        raise InvalidGrantError(f"{name!a} is not a valid group name", "example: sales@example.org")
+        raise InvalidGrantError(f"{name!r} is not a valid group name", "example: sales@example.org")
     await require_sharing(client)
-    attributes = {names.EXTERNAL_GROUP_ATTRIBUTE: "true"} if external else {}
+    attributes = dict(attributes or {})
+    if external:
+        attributes[names.EXTERNAL_GROUP_ATTRIBUTE] = "true"
     group = Account(account_id=account_id, attributes=attributes)
     try:
         await check_new_account(client, account_id)
@@ -71,7 +74,7 @@ async def get_group(client: AsyncClient, name: str) -> Account:
     """Return the account of a group. Raises UnknownGranteeError."""
     group = await read_group(client, name.removeprefix(names.COMMAND_GROUP_PREFIX))
     if group is None:
-        raise UnknownGranteeError(f"there is no group {name!a}", "see: mailraft group list")
+        raise UnknownGranteeError(f"there is no group {name!r}", "see: mailraft group list")
     return group
 
 

@@ -42,7 +42,7 @@ async def create_group(
     A group has no address and no login. It gets rights as the grantee `group:NAME` of a share.
     """
     group, _ = await groups.create_group(
-        call.admin, body.name, body.members, external=body.external
+        call.admin, body.name, body.members, external=body.external, creation_id=call.request_id
     )
     return ApiResult(_describe(group), location=build_location("groups", groups.get_name(group)))
 

@@ -59,7 +59,8 @@ async def _handle_set_acl(connection: ImapConnection, command: c.SetAclCommand) 
         raise NoError("Sharing is not available until the upgrade is finalized", "CANNOT") from None
     except SharingError as error:
         code = "LIMIT" if isinstance(error, TooManyOwnersError) else "CANNOT"
-        raise NoError(error.message, code) from None
+        text = error.message.encode("ascii", "backslashreplace").decode()
+        raise NoError(text, code) from None
     return "Setacl completed"
 
 
