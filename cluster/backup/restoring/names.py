@@ -15,6 +15,7 @@ from mailraft.accounts.addresses import former_names
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences
 from mailraft.accounts.aliases.storage import create_if_unused
+from mailraft.accounts.logins import web_documents
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.restoring.account import iter_account_ids
 from mailraft.cluster.backup.restoring.replay import RestoredShard
@@ -31,6 +32,7 @@ class SavedNames:
         self._entries: list[DirectoryEntry] = []
         self._deleted_ms: dict[str, int] = {}
         self._renamed: list[str] = []
+        self._has_web_records = False
 
     def add_shard(self, shard: RestoredShard) -> None:
         """Remember the names of a shard, whose files are removed before the next one is read."""
@@ -44,6 +46,9 @@ class SavedNames:
             self._entries.append(DirectoryEntry.from_account(account))
             if any(documents.scan_names(view, name, shard.clock_ms, former_names.PREFIX)):
                 self._renamed.append(name)
+            if name == WEB_ACCOUNT:  # Without a web process, it holds only the domains.
+                records = documents.scan_names(view, name, shard.clock_ms, web_documents.PREFIX)
+                self._has_web_records = any(records)
         self._entries += (
             DirectoryEntry(
                 name, is_account=False, targets=tuple(each.targets), targets_set_ms=each.created_ms
@@ -63,7 +68,7 @@ class SavedNames:
                 await _create_alias(client, entry.name, change.targets)
             elif change.replacements:
                 await _correct_forwarding(client, change)
-        if any(each.name == WEB_ACCOUNT for each in self._entries):
+        if self._has_web_records:
             notes.append(
                 "admins and API tokens are not restored, because they may have been revoked; "
                 "create them again with `mailraft admin add` and `mailraft token create`"

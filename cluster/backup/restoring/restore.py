@@ -55,6 +55,7 @@ from mailraft.node.services.convert import to_account, to_attribute_records
 from mailraft.v1 import account_pb2, admin_pb2
 from mailraft.wire import errors, limits, tokens
 from mailraft.wire.expiry import get_default_ages
+from mailraft.wire.name_search import WEB_ACCOUNT
 from mailraft.wire.slots import SLOTS, compute_slot
 
 __all__ = [
@@ -526,7 +527,8 @@ async def _restore_one(
 
 
 def _add_to_totals(totals: ClusterRestoreResult, result: AccountRestoreResult) -> None:
-    totals.accounts += 1
+    if result.account_id != WEB_ACCOUNT:
+        totals.accounts += 1
     totals.messages += result.messages
     totals.appended += result.appended
     totals.new_bytes += result.new_bytes

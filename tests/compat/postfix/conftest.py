@@ -89,7 +89,6 @@ async def run_postfix_with_gateway(
     gateway = Gateway(store, options)
     try:
         main, submission = read_documented_settings(dict(await gateway.start()))
-        main["virtual_mailbox_domains"] = " ".join(DOMAINS)
         # One transaction per recipient exposes duplicates that a single transaction would merge.
         main["lmtp_destination_recipient_limit"] = "1"
         async with postfix_instance.run_postfix(main, submission) as instance:

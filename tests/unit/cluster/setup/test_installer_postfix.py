@@ -69,7 +69,7 @@ def test_an_existing_configuration_is_extended(host: SimulatedHost, tmp_path: Pa
         "message_size_limit": "20000000",
         "smtpd_tls_cert_file": "/etc/ssl/mine.pem",
         "virtual_transport": "lmtp:inet:h:1",
-        "virtual_mailbox_domains": "example.org.uk, example.org",
+        "virtual_mailbox_domains": "example.org.uk, example.org, socketmap:inet:h:2:domains",
         "virtual_alias_maps": "hash:/etc/postfix/virtual, socketmap:inet:h:2:aliases",
         "virtual_alias_domains": "hash:/etc/postfix/virtual",
         "smtpd_recipient_restrictions": (
@@ -118,11 +118,13 @@ def test_later_edits_are_kept(host: SimulatedHost, tmp_path: Path) -> None:
     edits = {
         "virtual_transport": "lmtp:inet:filter:24",
         "smtpd_recipient_restrictions": "permit",
-        "virtual_mailbox_domains": "example.org old.example mine.example",
+        "virtual_mailbox_domains": "example.org old.example mine.example socketmap:inet:h:2:domains",
     }
     host.run("postconf", "-e", *(f"{key}={value}" for key, value in edits.items()))
     run = install(host, make_bundle(tmp_path, domains=("example.org", "new.example")))
-    edits["virtual_mailbox_domains"] = "example.org mine.example, new.example"
+    edits["virtual_mailbox_domains"] = (
+        "example.org mine.example socketmap:inet:h:2:domains, new.example"
+    )
     assert {key: _get(host, key) for key in edits} == edits
     assert (len(run.notes), host.restarts) == (4, ["postfix"])  # Two notes name the saved files.
 
