@@ -118,7 +118,9 @@ def test_later_edits_are_kept(host: SimulatedHost, tmp_path: Path) -> None:
     edits = {
         "virtual_transport": "lmtp:inet:filter:24",
         "smtpd_recipient_restrictions": "permit",
-        "virtual_mailbox_domains": "example.org old.example mine.example socketmap:inet:h:2:domains",
+        "virtual_mailbox_domains": (
+            "example.org old.example mine.example socketmap:inet:h:2:domains"
+        ),
     }
     host.run("postconf", "-e", *(f"{key}={value}" for key, value in edits.items()))
     run = install(host, make_bundle(tmp_path, domains=("example.org", "new.example")))
