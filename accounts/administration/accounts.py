@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import use_delimiter
-from mailraft.accounts.administration import passwords
+from mailraft.accounts.administration import domain_limits, passwords
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.deletions import plan_deletion, run_deletion
 from mailraft.accounts.administration.errors import (
@@ -175,8 +175,12 @@ async def _create(
     with use_delimiter(context.delimiter):
         try:
             former = await FormerAddress.find(context.client, name, context.domain_table)
-            async with reserve_name(context, name, is_alias=False, replaces_alias=bool(former)):
-                account = await _store(context, name, wanted, attributes, former, dry_run=dry_run)
+            warnings = await domain_limits.check_hosted(context, name, "id")
+            async with (
+                domain_limits.admit_account(context, name, wanted, dry_run=dry_run) as admitted,
+                reserve_name(context, name, is_alias=False, replaces_alias=bool(former)),
+            ):
+                account = await _store(context, name, admitted, attributes, former, dry_run=dry_run)
         except errors.AccountExistsError as error:
             if context.is_operator:
                 raise
@@ -184,7 +188,7 @@ async def _create(
         if former is not None:
             return CreatedAccount(account, former.describe(context.can_see))
         names = names or NewNameCheck(context.client, can_see=context.can_see)
-        return CreatedAccount(account, await names.check_account(name))
+        return CreatedAccount(account, warnings + await names.check_account(name))
 
 
 async def _store(
@@ -239,20 +243,22 @@ async def update_account(
     check_quota(context, wanted)
     changes_login = disabled not in (None, account.disabled)
     if dry_run or (wanted == _UNSPECIFIED and not changes_login):
-        return _predict_update(account, wanted, disabled)
+        async with domain_limits.admit_quota(context, name, wanted.max_bytes, dry_run=True):
+            return _predict_update(account, wanted, disabled)
     if etag and wanted == _UNSPECIFIED:
         # DisableAccount has no etag, so a write of the same quota decides between two callers.
         wanted = AccountLimits(max_messages=account.quota.max_messages)
     context = context.for_incarnation(name, account.incarnation)
     client = context.client
     if wanted != _UNSPECIFIED:
-        await client.update_account(
-            name,
-            max_bytes=wanted.max_bytes,
-            max_messages=wanted.max_messages,
-            undelete_window_ms=wanted.undelete_window_ms,
-            etag=etag,
-        )
+        async with domain_limits.admit_quota(context, name, wanted.max_bytes):
+            await client.update_account(
+                name,
+                max_bytes=wanted.max_bytes,
+                max_messages=wanted.max_messages,
+                undelete_window_ms=wanted.undelete_window_ms,
+                etag=etag,
+            )
     if changes_login:
         await (client.disable_account if disabled else client.enable_account)(name)
     return await context.find_account(name)

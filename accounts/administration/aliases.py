@@ -10,6 +10,7 @@ from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.administration.context import AdminContext, check_etag
+from mailraft.accounts.administration.domain_limits import admit_alias, check_hosted
 from mailraft.accounts.administration.errors import (
     NameInUseError,
     NotPermittedError,
@@ -85,15 +86,16 @@ async def create_alias(context: AdminContext, name: str, targets: Sequence[str])
     if existing := await context.create_resolver().find_name(name):
         kind = "an account" if existing.is_account else "an alias"
         raise NameInUseError(f"{name} already exists as {kind}", "name")
+    warnings = await check_hosted(context, name, "name")
     # The lookups for a long list stay outside the lock, which can cover a whole domain.
     update = TargetUpdate(context, absent)
     entry = await update.check(targets)
-    async with reserve_name(context, name, is_alias=True) as names:
+    async with admit_alias(context, name), reserve_name(context, name, is_alias=True) as names:
         try:
             await storage.replace_targets(context.client, absent, entry.targets)
         except (errors.EtagMismatchError, errors.AccountExistsError):
             raise NameInUseError(f"{name} already exists", "name") from None
-    warnings = await update.verify(entry)
+    warnings += await update.verify(entry)
     with use_delimiter(context.delimiter):
         warnings += await names.check_alias(entry)
     return await _read_result(context, name, warnings)
@@ -128,6 +130,7 @@ async def delete_alias(context: AdminContext, name: str, *, etag: str = "") -> D
 async def find_changeable_alias(context: AdminContext, name: str, etag: str = "") -> DirectoryEntry:
     """Return an alias like `get_alias`, if the caller may change it and any `etag` matches."""
     alias = await get_alias(context, name)
+    context.check_not_suspended(alias.name)
     await context.check_external_owners(alias.name)
     check_etag(compute_etag(alias), etag)
     # The alias `anna@example.org` decides where the mail of the account `anna` goes.

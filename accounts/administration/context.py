@@ -25,7 +25,7 @@ from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import limits
-from mailraft.wire.addresses import MailAddress, ascii_domain, fold, is_valid_domain
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold, is_valid_domain, unicode_domain
 from mailraft.wire.name_search import is_hidden
 
 
@@ -146,6 +146,15 @@ class AdminContext:
                 "it, and not with a token"
             )
 
+    def check_not_suspended(self, name: str) -> None:
+        """Raise NotPermittedError if a name is in a suspended domain, except for global callers."""
+        domain = MailAddress.parse(name).domain
+        if not self.authority.is_global and self.domain_table.is_suspended(domain):
+            raise NotPermittedError(
+                f"{unicode_domain(domain)} is suspended, so only an admin of all domains can make "
+                "changes in it"
+            )
+
     async def check_external_owners(self, name: str) -> None:
         """Raise NotPermittedError if LDAP or the hook gives an address to a protected user.
 
@@ -167,6 +176,7 @@ class AdminContext:
         account = await self.find_account(name, allow_own=allow_own)
         if self.is_operator:  # An operator must be able to repair an interrupted rename.
             return account
+        self.check_not_suspended(account.account_id)
         is_own = allow_own and self.user is not None and name == self.user.account_id
         if not is_own:
             self.check_not_master_user(account.account_id)

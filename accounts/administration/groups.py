@@ -12,6 +12,7 @@ from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.typed import find_host_name_problem
 from mailraft.accounts.administration.accounts import CREATION_ATTRIBUTE
 from mailraft.accounts.administration.context import AdminContext, is_storable
+from mailraft.accounts.administration.domain_limits import admit_group
 from mailraft.accounts.administration.errors import (
     AuthorityLimitError,
     InvalidValueError,
@@ -156,7 +157,8 @@ async def create_group(
         with context.attribute_errors("name"):
             await create((), dry_run=True)
         with context.attribute_errors("members"), use_delimiter(context.delimiter):
-            return GroupChange(*await create(members, dry_run=dry_run))
+            async with admit_group(context, name, dry_run=dry_run):
+                return GroupChange(*await create(members, dry_run=dry_run))
     except errors.AccountExistsError:
         if context.is_operator:
             raise
@@ -168,6 +170,7 @@ async def add_members(
 ) -> GroupChange:
     """Add users to a local group. Users who are already members remain so."""
     group = await get_group(context, name)
+    context.check_not_suspended(group.account_id)
     await _check_owners(context, group)
     with context.attribute_errors("members"), use_delimiter(context.delimiter):
         added = await groups.add_members(
@@ -181,6 +184,7 @@ async def remove_members(
 ) -> GroupChange:
     """Remove users from a group. The result names those who were members."""
     group = await get_group(context, name)
+    context.check_not_suspended(group.account_id)
     with context.attribute_errors("members"), use_delimiter(context.delimiter):
         if not context.authority.is_global:
             for each in members:
@@ -194,6 +198,7 @@ async def remove_members(
 async def delete_group(context: AdminContext, name: str, *, dry_run: bool = False) -> GroupChange:
     """Delete a group, which ends all its rights, and return its former members."""
     group = await get_group(context, name)
+    context.check_not_suspended(group.account_id)
     members = await list_members(context, group)
     if not dry_run:
         await groups.delete_group(context.client, group)
