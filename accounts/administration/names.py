@@ -61,6 +61,12 @@ def parse_new_name(context: AdminContext, text: str, *, is_alias: bool) -> str:
     return name
 
 
+def check_renamed_name(context: AdminContext, old: str, new: str) -> None:
+    """Apply the rules for a new account to the new name of an account that is not a group."""
+    if not is_internal_account(old):
+        parse_new_name(context, new, is_alias=False)
+
+
 def _find_problem(name: str, is_alias: bool) -> str:
     local_part, at, domain = name.partition("@")
     if not name.isprintable():

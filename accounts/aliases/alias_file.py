@@ -24,6 +24,8 @@ _TOKEN = re.compile(
     rf'|<(?P<bracketed>(?:{_QUOTED}|[^<>"])*)>'
     rf'|(?P<word>(?:{_QUOTED}|\\.|\[[^\]]*\]|[^ \t,;:()<>"\\])+)'
 )
+# Postfix would take the first word of `Sales <sales@example.org> anna` for the name of the alias.
+_DISPLAY_NAME_FIRST = re.compile(r"[^@<>,]+<[^<>]+>[ \t]+[^ \t,;(<]")
 _INCLUDE: Final = ":include:"
 # Postfix ignores the value of a line that declares a domain. These values are customary.
 _DOMAIN_VALUES: Final = frozenset({"anything", "domain", "ok", "virtual"})
@@ -81,7 +83,8 @@ def _join_lines(content: bytes) -> Iterator[tuple[int, str]]:
     else:  # Postfix reads bytes, so comments may be in any encoding.
         text = content.decode("utf-8-sig", "surrogateescape")
     start, parts = 0, list[str]()
-    for number, line in enumerate(re.split(r"\r\n|[\r\n]", text), 1):
+    for number, raw in enumerate(re.split(r"\r\n|[\r\n]", text), 1):
+        line = raw.removeprefix("\ufeff")  # Each of several concatenated files can have a BOM.
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         if parts and line[0] not in " \t":
@@ -115,6 +118,11 @@ def _split_line(text: str, syntax: AliasFormat) -> tuple[str, str]:
         raise ValueError("the line does not have the form ADDRESS TARGET, ...")
     elif match[1].endswith(":") or match[2].startswith(": "):
         raise ValueError("the line has a colon as in aliases(5), but the file is in virtual(5)")
+    elif _DISPLAY_NAME_FIRST.match(text):
+        raise ValueError(
+            "the line must begin with an address without a display name, and a comma must follow "
+            "a target in angle brackets"
+        )
     return _to_stored_form(match[1]), match[2]
 
 

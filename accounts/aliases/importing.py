@@ -7,27 +7,35 @@ an alias may refer to one that a later line defines.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from mailraft.accounts import search
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
 from mailraft.accounts.addresses.snapshot import SnapshotResolver
-from mailraft.accounts.administration.name_warnings import NewNameCheck
+from mailraft.accounts.addresses.typed import extract_address
+from mailraft.accounts.administration.alias_entries import admit_entry, parse_entry
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.domain_limits import check_hosted
+from mailraft.accounts.administration.errors import AdministrationError
+from mailraft.accounts.administration.name_warnings import SEARCHED_NAMES_MAX, NewNameCheck
 from mailraft.accounts.aliases import table as alias_table
 from mailraft.accounts.aliases.alias_file import AliasLine
 from mailraft.accounts.aliases.references import list_entries
 from mailraft.accounts.aliases.table import InvalidAliasError
-from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import ProgressBar
 from mailraft.wire import errors
-from mailraft.wire.addresses import MailAddress, ascii_domain, fold
+from mailraft.wire.addresses import MailAddress, fold, is_valid_domain
+from mailraft.wire.name_search import get_domain
 
 CONCURRENT_WRITES: Final = 16
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.
 _LINE_ERRORS = (
     InvalidAliasError,
+    AdministrationError,
     errors.NotFoundError,
     errors.InvalidArgumentError,
     errors.AccountExistsError,
@@ -69,18 +77,24 @@ class AliasImport:
     """
 
     def __init__(
-        self, client: AsyncClient, *, domain: str = "", force: bool = False, dry_run: bool = False
+        self, context: AdminContext, *, domain: str = "", force: bool = False, dry_run: bool = False
     ) -> None:
-        self._client, self._domain, self._force, self._dry_run = client, domain, force, dry_run
+        self._context = context
+        self._client = context.client
+        self._domain = domain
+        self._force = force
+        self._dry_run = dry_run
         self._report = AliasImportReport()
 
     async def run(self, lines: Sequence[AliasLine], bar: ProgressBar) -> AliasImportReport:
         """Import all lines. Raises MailraftError if the cluster fails."""
-        entries = await list_entries(self._client)
-        # Only gateways know the local domains, so they are inferred as AliasReferences does.
-        names = [*(each.name for each in entries), *(self._qualify(each.name) for each in lines)]
-        domains = sorted({"", *(ascii_domain(MailAddress.parse(each).domain) for each in names)})
-        addresses = SnapshotResolver(self._client, entries, domains)
+        entries, used = await self._read_names(lines)
+        # As in AliasReferences, each domain that has a name counts as local.
+        used.update(get_domain(self._qualify(extract_address(each.name))) for each in lines)
+        domains = self._context.domain_table.with_local_domains(sorted({"", *used}))
+        addresses = SnapshotResolver(
+            self._client, entries or (), domains, is_partial=entries is None
+        )
         planned = await self._plan(lines, addresses.directory)
         if not self._force:
             planned = await self._check(planned, addresses)
@@ -89,7 +103,8 @@ class AliasImport:
             new_names.assume(each.entry)  # An alias may lead to one that a later line defines.
         for each in planned:
             for warning in await new_names.check_alias(each.entry):
-                self._add_notice(each.source, f"warning: {warning}")
+                self._warn(each.source, warning)
+        await self._check_domains(planned)
         bar.advance(len(lines) - len(planned))
         await run_concurrently(
             (partial(self._store, each, bar) for each in planned), CONCURRENT_WRITES
@@ -98,12 +113,32 @@ class AliasImport:
         self._report.notices.sort()
         return self._report
 
+    async def _read_names(
+        self, lines: Sequence[AliasLine]
+    ) -> tuple[list[DirectoryEntry] | None, set[str]]:
+        """Return all names, or None if lookups are cheaper, and the domains that are in use."""
+        if len(lines) <= SEARCHED_NAMES_MAX:
+            named = {get_domain(self._qualify(each)) for line in lines for each in line.targets}
+            valid = set(filter(is_valid_domain, named))
+            # A server is older than 0.6.0, or a busy node is still indexing its names.
+            with suppress(errors.UnimplementedError, errors.DeadlineExceededError):
+                return None, await search.find_used_domains(self._client, valid)
+        entries = await list_entries(self._client)
+        return entries, {get_domain(each.name) for each in entries}
+
+    async def _check_domains(self, planned: Sequence[_PlannedAlias]) -> None:
+        """Warn at the first line of each domain that receives no mail here."""
+        for first in {get_domain(each.entry.name): each for each in reversed(planned)}.values():
+            for warning in await check_hosted(self._context, first.entry.name, "name"):
+                self._warn(first.source, warning)
+
     async def _plan(
         self, lines: Sequence[AliasLine], directory: AddressDirectory
     ) -> list[_PlannedAlias]:
         planned, first_lines = [], dict[str, int]()
-        for line in lines:
-            key = fold(self._qualify(line.name))
+        # Postfix gives `*@domain` no meaning, so the real catch-all `@domain` takes precedence.
+        for line in sorted(lines, key=lambda each: each.name.startswith("*@")):
+            key = fold(self._qualify(extract_address(line.name)))
             # As in Postfix, the first line for a name counts, even if it cannot be imported.
             first = first_lines.setdefault(key, line.line) if key else line.line
             if line.is_domain:
@@ -122,7 +157,7 @@ class AliasImport:
             raise InvalidAliasError(line.error)
         name = self._qualify(line.name).lower()
         targets = list(dict.fromkeys(map(self._qualify, line.targets)))
-        before = await directory.find_name(name)
+        name, targets, before = await parse_entry(self._bind(line), directory, name, targets)
         entry = alias_table.build_entry(name, targets, before)
         if before is None and [fold(each) for each in targets] == [fold(name)]:
             # Postfix needs such a line to exempt a mailbox from a catch-all, but mailraft does not.
@@ -164,8 +199,9 @@ class AliasImport:
     async def _store(self, planned: _PlannedAlias, bar: ProgressBar) -> None:
         line, entry, before = planned
         try:
-            if not self._dry_run:
-                await alias_table.store_entry(self._client, entry)
+            async with admit_entry(self._bind(line), entry.name, before, dry_run=self._dry_run):
+                if not self._dry_run:
+                    await alias_table.store_entry(self._client, entry)
         except _LINE_ERRORS as error:
             self._refuse(line, error.message)
             return
@@ -186,6 +222,13 @@ class AliasImport:
         if address.domain or not self._domain or not name:
             return name
         return f"{name}@{self._domain}"
+
+    def _bind(self, line: AliasLine) -> AdminContext:
+        """Return the context whose warnings become notices about one line."""
+        return replace(self._context, warn=partial(self._warn, line))
+
+    def _warn(self, line: AliasLine, warning: str) -> None:
+        self._add_notice(line, f"warning: {warning}")
 
     def _refuse(self, line: AliasLine, why: str) -> None:
         self._report.refused.append(AliasRemark(line.line, line.name, why))

@@ -10,7 +10,8 @@ from typing import Annotated
 import typer
 
 from mailraft.cluster.cli.mail import references, tables
-from mailraft.cluster.cli.output import emit, print_warnings
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
+from mailraft.cluster.cli.output import emit
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 
 aliases = typer.Typer(
@@ -46,16 +47,13 @@ async def set_(
 
     Example: mailraft alias set info@example.org alice bob
     """
-    from mailraft.accounts.aliases import table as alias_table
+    from mailraft.accounts.administration.alias_entries import set_entry
 
-    warnings: list[str] = []
-    name = await alias_table.set_alias(
-        session.client, alias, targets, force=force, dry_run=dry_run, warn=warnings.append
-    )
+    context = await load_admin_context(session)
+    name, targets, _ = await set_entry(context, alias, targets, force=force, dry_run=dry_run)
     session.print_result(
         f"{name} → {' '.join(targets)}", {"alias": name, "targets": targets}, dry=dry_run
     )
-    print_warnings(warnings)
 
 
 @aliases.command("list")

@@ -44,6 +44,7 @@ async def rename(
     Example: mailraft account rename alice alice.miller
     """
     from mailraft.accounts.administration.domain_renames import admit_renamed_account
+    from mailraft.accounts.administration.names import check_renamed_name
     from mailraft.accounts.renaming import account as renaming
 
     client, local = session.client, domains or ()
@@ -58,6 +59,7 @@ async def rename(
     )
     print_warnings(result.notes)
     context = await load_admin_context(session)
+    check_renamed_name(context, account, new)
     print_warnings(await admit_renamed_account(context, account, new, dry_run=True))
     session.confirm(
         f"Rename {account} with {result.messages} messages to {new}?", yes=yes or dry_run

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import (
     CommandSession,
@@ -65,7 +66,8 @@ async def import_aliases(
     if b"\0\0\0" in content:
         raise FileError(f"{file} is not a text file", "import the source file, not the .db file")
     lines = alias_file.parse(content, None if syntax == "auto" else alias_file.AliasFormat(syntax))
-    importer = AliasImport(session.client, domain=domain, force=force, dry_run=dry_run)
+    context = await load_admin_context(session)
+    importer = AliasImport(context, domain=domain, force=force, dry_run=dry_run)
     with show_progress("imported", len(lines), in_bytes=False) as bar:
         report = await importer.run(lines, bar)
     counts = {"created": report.created, "changed": report.changed, "unchanged": report.unchanged}

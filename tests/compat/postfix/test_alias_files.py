@@ -13,6 +13,7 @@ import pytest
 
 import postfix_instance
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.aliases import alias_file
 from mailraft.accounts.aliases import exporting as alias_export
 from mailraft.accounts.aliases.importing import AliasImport
@@ -89,7 +90,9 @@ async def test_postfix_routes_mail_by_an_export_as_a_gateway_does(
         await store.create_account(name)
     text = (SAMPLES / "virtual").read_bytes() + b"bob bob, bob@example.com\n"
     with show_progress("imported", 0) as bar:
-        report = await AliasImport(store).run(alias_file.parse(text), bar)
+        report = await AliasImport(AdminContext.for_operator(store)).run(
+            alias_file.parse(text), bar
+        )
     assert not report.refused
     exported = await alias_export.export_aliases(store, DOMAINS[:1])
     table = tmp_path / "virtual"

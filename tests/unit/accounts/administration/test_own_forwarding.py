@@ -8,6 +8,7 @@ import pytest
 
 from mailraft.accounts.administration import accounts
 from mailraft.accounts.administration.authority import NO_AUTHORITY
+from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import InvalidValueError
 from mailraft.accounts.administration.forwarding import get_forwarding, set_forwarding
 from mailraft.accounts.aliases import alias_file, table
@@ -121,7 +122,9 @@ async def test_alias_commands_report_forwarding_without_a_copy(admin, client):
     assert exported.lines == [f"{ANN}\t{ANN}, {AWAY}"]
     assert "keeps a copy" in str(exported.notices)
     with show_progress("imported", 0) as bar:
-        report = await AliasImport(client).run(alias_file.parse(exported.lines[0].encode()), bar)
+        report = await AliasImport(AdminContext.for_operator(client)).run(
+            alias_file.parse(exported.lines[0].encode()), bar
+        )
     assert "keeps no copy" in str(report.notices)
     assert await route(admin, ANN) == [AWAY]
     assert await table.delete_alias(client, ANN) == (ANN, [AWAY])

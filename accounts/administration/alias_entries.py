@@ -1,0 +1,84 @@
+"""Sets aliases for an operator, in the form that Postfix's virtual(5) has.
+
+An entry creates or replaces an alias. If its name is an account, it sets the forwarding addresses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
+from mailraft.accounts.addresses.typed import extract_address
+from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.domain_limits import admit_alias, check_hosted
+from mailraft.accounts.administration.errors import NotPermittedError
+from mailraft.accounts.administration.names import parse_new_name
+from mailraft.accounts.aliases import table
+
+
+class ParsedAlias(NamedTuple):
+    """The name and the targets of an entry, and the account or alias that has the name now."""
+
+    name: str
+    targets: list[str]
+    before: DirectoryEntry | None
+
+
+async def set_entry(
+    context: AdminContext,
+    name: str,
+    targets: Sequence[str],
+    *,
+    force: bool = False,
+    dry_run: bool = False,
+) -> ParsedAlias:
+    """Store one entry. With `force`, loops and targets that do not exist are accepted."""
+    parsed = await parse_entry(context, context.create_resolver().create_directory(), name, targets)
+    if parsed.before is None:
+        for warning in await check_hosted(context, parsed.name, "name"):
+            context.warn(warning)
+    async with admit_entry(context, parsed.name, parsed.before, dry_run=dry_run):
+        name = await table.set_alias(
+            context.client,
+            parsed.name,
+            parsed.targets,
+            force=force,
+            dry_run=dry_run,
+            warn=context.warn,
+        )
+    return parsed._replace(name=name)
+
+
+async def parse_entry(
+    context: AdminContext, directory: AddressDirectory, name: str, targets: Sequence[str]
+) -> ParsedAlias:
+    """Read a typed entry by the rules of the pages and the API, and warn where these refuse it."""
+    before = await directory.find_name(name)
+    address = extract_address(name)
+    # An earlier release may have stored the text itself as a name.
+    if before is None and address != name:
+        kind = "the catch-all " if address.startswith("@") else ""
+        context.warn(f"{name!r} is read as {kind}{address}")
+        name = address
+        before = await directory.find_name(name)
+    addresses = list(map(extract_address, targets))
+    table.build_entry(name, addresses, before)  # An error makes warnings about the name needless.
+    if before is None or not before.is_account:
+        parse_new_name(context, name, is_alias=True)
+    return ParsedAlias(name, addresses, before)
+
+
+@asynccontextmanager
+async def admit_entry(
+    context: AdminContext, name: str, before: DirectoryEntry | None, *, dry_run: bool
+) -> AsyncIterator[None]:
+    """Keep a new alias within the limits of its domain while it is stored."""
+    if not context.is_operator:
+        raise NotPermittedError("only an operator can set an alias without a check of its owner")
+    if before is not None:
+        yield
+        return
+    async with admit_alias(context, name, dry_run=dry_run):
+        yield
