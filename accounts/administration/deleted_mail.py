@@ -54,10 +54,14 @@ class DeletedMail:
             self._client, self.account.account_id, search, limit, cursor, within=self.mailbox_ids
         )
 
-    async def restore_messages(self, message_ids: Sequence[str]) -> RestoredMail:
-        """Restore messages, and those of their mailboxes that were deleted."""
+    async def restore_messages(self, message_ids: Sequence[str], cursor: str = "") -> RestoredMail:
+        """Restore messages of the page with this cursor, and the mailboxes that they need."""
         plan = await plan_undelete_by_id(
-            self._client, self.account.account_id, message_ids, within=self.mailbox_ids
+            self._client,
+            self.account.account_id,
+            message_ids,
+            cursor=cursor,
+            within=self.mailbox_ids,
         )
         return await self._run(plan)
 

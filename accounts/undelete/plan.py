@@ -17,6 +17,7 @@ from mailraft.wire import errors, expiry, feature_levels, tokens
 # All planned messages are in memory, so only the beginning of each subject is kept.
 SUBJECT_MAX_CHARS: Final = 200
 PAGE_SIZE: Final = 250
+SELECTION_PAGES_MAX: Final = 40
 # A page waits until the store has emptied a large mailbox that was deleted a moment ago.
 PAGE_DEADLINE_S: Final = 300.0
 
@@ -115,16 +116,32 @@ async def plan_undelete_by_id(
     account_id: str,
     message_ids: Sequence[str],
     *,
+    cursor: str = "",
     within: Collection[str] | None = None,
 ) -> UndeletePlan:
-    """Plan the undelete of some messages, and of their deleted mailboxes without other messages."""
+    """Plan the undelete of some messages, and of their deleted mailboxes without other messages.
+
+    Only a listing names the former mailboxes of a message, so `cursor` must be that of the page
+    from which the messages were chosen. Raises LimitReachedError if they are far from that page.
+    """
     plan, tree = await _begin_plan(client, account_id)
     client = client.for_incarnation(account_id, plan.account.incarnation)
     planner = _Planner(plan, tree, set())
     preview = await client.undelete_messages(account_id, message_ids, validate_only=True)
-    for message in preview.messages:
-        if is_within(message, within):
-            planner.add_message(message_service_pb2.ExpungedMessage(message=message))
+    wanted = {each.id for each in preview.messages}
+    for _ in range(SELECTION_PAGES_MAX):
+        page = await client.list_expunged_page(account_id, page_size=PAGE_SIZE, page_token=cursor)
+        for expunged in page.messages:
+            if expunged.message.id in wanted and is_within(expunged.message, within):
+                planner.add_message(expunged)
+            wanted.discard(expunged.message.id)
+        cursor = page.next_page_token
+        if not wanted or not cursor:
+            break
+    if wanted:
+        raise errors.LimitReachedError(
+            "nothing was restored, because the list has changed; find and select the messages again"
+        )
     planner.finish()
     planner.limit_expiry(expiry.get_default_ages((await client.cluster_map()).policy))
     if len(plan.messages) < len(set(message_ids)):

@@ -66,7 +66,7 @@ async def restore_messages(context: WebContext) -> web.Response:
     ]
     if not ids:
         raise FormError("", "Select the messages that you want to restore.")
-    return _confirm(context, await mail.restore_messages(ids))
+    return _confirm(context, await mail.restore_messages(ids, context.query.get("cursor", "")))
 
 
 @ROUTES.post(f"{PATH}/folder", RouteAccess.USER)

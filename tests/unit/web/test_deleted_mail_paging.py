@@ -5,8 +5,10 @@ from __future__ import annotations
 import html
 import re
 
-from mailraft.accounts.undelete import recent
+from mailraft.accounts.undelete import plan, recent
 from mailraft.web.pages import deleted_mail
+from mailraft.web.pages.formats import build_url
+from web_samples import add_deleted_mail
 from web_site import run_web_site
 
 
@@ -29,3 +31,18 @@ async def test_every_deleted_message_can_be_reached(tmp_path, monkeypatch):
         assert await read_senders(deleted_mail.PATH) == ["43", "21", "0"]
         assert await read_senders(f"{deleted_mail.PATH}?search=BEN0") == ["", "0"]
         assert (await anna.get(f"{deleted_mail.PATH}?cursor=nonsense")).status == 400
+
+
+async def test_a_selection_is_found_from_its_own_page(tmp_path, monkeypatch):
+    """The restore of an old message does not read all newer ones."""
+    monkeypatch.setattr(plan, "PAGE_SIZE", 1)
+    monkeypatch.setattr(plan, "SELECTION_PAGES_MAX", 1)
+    async with run_web_site(tmp_path) as site:
+        anna = await site.log_in("anna")
+        oldest, *_ = await add_deleted_mail(site.store, "anna", "abc")
+        page = await site.store.list_expunged_page("anna", page_size=2)
+        path = f"{deleted_mail.PATH}/messages"
+        form = {f"message-{oldest}": "on"}
+        assert "the list has changed" in (await anna.post(path, **form)).text
+        await anna.post(build_url(path, cursor=page.next_page_token), **form)
+        assert (await site.store.get_account("anna")).usage.messages == 1
