@@ -24,7 +24,15 @@ from mailraft.common.concurrency import run_concurrently
 from mailraft.router.core.map_refresh import REFRESH_INTERVAL_S
 from mailraft.v1 import account_pb2, login_pb2
 from mailraft.wire import errors, limits
-from mailraft.wire.name_search import DOMAINS_MAX, USAGE_VALUE_MAX, get_sort_key, get_usage_sort_key
+from mailraft.wire.name_search import (
+    DOMAINS_MAX,
+    USAGE_VALUE_MAX,
+    fold_text,
+    get_domain,
+    get_searched_text,
+    get_sort_key,
+    get_usage_sort_key,
+)
 
 USER: Final = account_pb2.NAME_KIND_USER
 TEAM: Final = account_pb2.NAME_KIND_TEAM
@@ -114,6 +122,28 @@ async def search_aliases(
     """Return the matching aliases whose names follow `after`."""
     page = await search_names(client, [ALIAS], text, domains=domains, after=after, limit=limit)
     return await _read_items(page, client.get_alias)
+
+
+async def select_aliases(
+    client: AsyncClient,
+    names: Collection[str],
+    text: str,
+    *,
+    domains: Collection[str] | None,
+    after: str,
+    limit: int,
+) -> NamePage[login_pb2.Alias]:
+    """Return the result of `search_aliases` among some names, for domains in ASCII form."""
+    matches = [
+        each
+        for each in sorted(names, key=get_sort_key)
+        if get_sort_key(each) > get_sort_key(after)
+        and fold_text(text) in get_searched_text(each)
+        and (domains is None or get_domain(each) in domains)
+    ]
+    next_after = matches[limit - 1] if len(matches) > limit else ""
+    total = await count_names(client, [ALIAS], domains)
+    return await _read_items(NamePage(matches[:limit], next_after, total), client.get_alias)
 
 
 async def count_names(

@@ -44,12 +44,18 @@ async def list_aliases(
     text: str = "",
     *,
     domain: str | None = None,
+    target: str = "",
     after: str = "",
     limit: int = 50,
 ) -> search.NamePage[Alias]:
-    """Return one page of the caller's aliases that match a search text."""
+    """Return one page of the caller's aliases that match a search text, and have a target."""
     check_search_text(text)
     domains = context.select_domains(domain)
+    if target:
+        names = [each.name for each in await list_by_target(context, target) if not each.is_account]
+        return await search.select_aliases(
+            context.client, names, text, domains=domains, after=after, limit=limit
+        )
     return await search.search_aliases(
         context.client, text, domains=domains, after=after, limit=limit
     )
