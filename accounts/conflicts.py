@@ -14,16 +14,19 @@ _BACKOFF_STEP_S: Final = 0.02
 _T = TypeVar("_T")
 
 
-async def retry_on_conflict(name: str, attempt: Callable[[], Awaitable[_T]], etag: str = "") -> _T:
+async def retry_on_conflict(
+    name: str, attempt: Callable[[], Awaitable[_T]], *, has_etag: bool = False
+) -> _T:
     """Call `attempt` until its precondition holds, or raise OverloadedError.
 
-    A caller who has supplied an `etag` gets the EtagMismatchError, and must decide again.
+    With `has_etag`, EtagMismatchError is raised, because the etag came from a user who must
+    decide again.
     """
     for number in range(ATTEMPTS_MAX):
         try:
             return await attempt()
         except (errors.EtagMismatchError, errors.StateMismatchError) as error:
-            if etag and isinstance(error, errors.EtagMismatchError):
+            if has_etag and isinstance(error, errors.EtagMismatchError):
                 raise
         await asyncio.sleep(random.uniform(0, number * _BACKOFF_STEP_S))
     raise errors.OverloadedError(f"{name} keeps changing; try again in a moment")

@@ -97,10 +97,10 @@ class AccountDeletion:
         if SourceMark.read(self.account):
             await retry_on_conflict(name, partial(self._stop_rename, pinned, name))
         if self.alias_changes:
-            await retry_on_conflict(name, partial(self._mark, pinned, etag), etag)
+            await retry_on_conflict(name, partial(self._mark, pinned, etag), has_etag=bool(etag))
             etag = ""  # The mark has changed it.
             await cleanup.remove_account(self.account, self.copy)
-        await retry_on_conflict(name, partial(self._delete, pinned, etag), etag)
+        await retry_on_conflict(name, partial(self._delete, pinned, etag), has_etag=bool(etag))
         await cleanup.remove_deleted(DirectoryEntry(name, is_account=True))
         return [each for each in cleanup.changes if each.holder.name != name]
 

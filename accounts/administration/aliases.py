@@ -119,7 +119,7 @@ async def update_alias(
         await storage.replace_targets(context.client, before, entry.targets)
         return await _read_result(context, entry.name, await update.verify(entry))
 
-    return await retry_on_conflict(name, attempt, etag)
+    return await retry_on_conflict(name, attempt, has_etag=bool(etag))
 
 
 async def delete_alias(context: AdminContext, name: str, *, etag: str = "") -> DirectoryEntry:
@@ -130,7 +130,7 @@ async def delete_alias(context: AdminContext, name: str, *, etag: str = "") -> D
         await storage.replace_targets(context.client, before, ())
         return before
 
-    return await retry_on_conflict(name, attempt, etag)
+    return await retry_on_conflict(name, attempt, has_etag=bool(etag))
 
 
 async def find_changeable_alias(context: AdminContext, name: str, etag: str = "") -> DirectoryEntry:

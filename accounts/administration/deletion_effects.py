@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable, Sequence
+import asyncio
+from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import DirectoryEntry, forwarding_targets
 from mailraft.accounts.administration.context import AdminContext
@@ -22,9 +23,13 @@ from mailraft.common.concurrency import run_concurrently
 from mailraft.common.sizes import format_size
 from mailraft.v1.account_pb2 import Account
 
+# A page must open, and an alias must be deletable, while an unrelated shard is down.
+READ_TIMEOUT_S: Final = 10.0
+
 EffectKind = Literal[
     "mail",
     "queued_mail",
+    "mailbox",
     "alias_deleted",
     "alias_changed",
     "forwarding",
@@ -123,16 +128,31 @@ async def describe_referrers(context: AdminContext, alias_name: str) -> list[Del
     return await _tolerate_failure("other aliases", describe())
 
 
+async def describe_mailboxes(
+    context: AdminContext, account_id: str, messages_by_path: Mapping[str, int]
+) -> list[DeletionEffect]:
+    """Describe the subfolders and the shares that go with a mailbox, whose path comes first."""
+    effects = [
+        DeletionEffect("mailbox", path, f"the subfolder {path} is deleted (messages: {count})")
+        for path, count in list(messages_by_path.items())[1:]
+    ]
+    account = await context.find_account(account_id)
+    if account.grants:
+        given = _describe_given(context, account, messages_by_path)
+        effects += await _tolerate_failure("given shares", given)
+    return effects
+
+
 async def _tolerate_failure(
     subject: str, reading: Awaitable[list[DeletionEffect]]
 ) -> list[DeletionEffect]:
     """Report what could not be read, because that must neither look harmless nor block anything."""
     try:
-        return await reading
+        return await asyncio.wait_for(reading, READ_TIMEOUT_S)
     except errors.PermissionDeniedError:
         cause = "this certificate may not read them"
-    except (errors.UnavailableError, errors.TimedOutError):
-        cause = "a part of the cluster is unavailable"
+    except (errors.UnavailableError, errors.TimedOutError, errors.OverloadedError, TimeoutError):
+        cause = "a part of the cluster did not respond"
     return [DeletionEffect("unchecked", "", f"the {subject} were not checked, because {cause}")]
 
 
@@ -146,9 +166,13 @@ async def _describe_documents(context: AdminContext, account: Account) -> list[D
     return effects
 
 
-async def _describe_given(context: AdminContext, account: Account) -> list[DeletionEffect]:
+async def _describe_given(
+    context: AdminContext, account: Account, paths: Container[str] | None = None
+) -> list[DeletionEffect]:
     effects = []
     for each in await reports.list_given(context.client, account.account_id):
+        if paths is not None and each.mailbox not in paths:
+            continue
         name = (
             each.grantee if each.grantee == names.ANYONE or _can_see(context, each.grantee) else ""
         )

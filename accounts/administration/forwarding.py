@@ -51,7 +51,7 @@ async def set_forwarding(
     name = account.account_id
     pinned = context.for_incarnation(name, account.incarnation)
     attempt = partial(_set_forwarding, pinned, name, targets, keep_copy, etag)
-    return await retry_on_conflict(name, attempt, etag)
+    return await retry_on_conflict(name, attempt, has_etag=bool(etag))
 
 
 async def _set_forwarding(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -22,8 +22,9 @@ from mailraft.accounts.administration.errors import (
     StateConflictError,
     attribute_errors,
 )
-from mailraft.accounts.administration.locks import hold_locks
+from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.shares import grants, names, reports, teams
+from mailraft.accounts.shares.concurrent_changes import RightsPrecondition
 from mailraft.accounts.shares.grantees import filter_current
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import Consistency, errors
@@ -31,7 +32,6 @@ from mailraft.client.paths import build_paths
 from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Grantee
 from mailraft.v1.rights_pb2 import Grant
-from mailraft.wire.addresses import fold
 from mailraft.wire.name_search import is_hidden
 
 
@@ -127,13 +127,16 @@ async def grant(
         found = await grants.resolve_grantee(context.client, grantee, owner.account_id, policy)
         mailbox_ids = await acl.list_subtree(mailbox_id) if subfolders else [mailbox_id]
         share_ids = {_compute_id(owner, each, found) for each in mailbox_ids}
-        for each in await _list(context, owner):
-            if each.id in share_ids and (each.rights, each.send_as) != (letters, send_as):
-                place = each.mailbox or "the whole account"
-                text = (
-                    f"{each.grantee} already has the share {each.id}, with other rights in {place}"
-                )
-                raise NameInUseError(text, "grantee")
+
+        async def check_unused() -> None:
+            for each in await _list(context, owner):
+                if each.id in share_ids and (each.rights, each.send_as) != (letters, send_as):
+                    place = each.mailbox or "the whole account"
+                    text = f"{each.grantee} already has the share {each.id}"
+                    raise NameInUseError(f"{text}, with other rights in {place}", "grantee")
+
+        await check_unused()
+        acl.precondition = RightsPrecondition(check_unused, strict=False)
         written = await _write(acl, mailbox_id, grantee, letters, send_as, subfolders)
         found = written[0].grantee
         return await get_share(context, owner_id, _compute_id(owner, mailbox_id, found))
@@ -150,15 +153,29 @@ async def update_share(
     etag: str = "",
 ) -> AccountShare:
     """Change the specified values of a share. With `subfolders`, these get the same rights."""
-    async with _open_access_list(context, owner_id, "rights") as (_, acl):
-        share = await get_share(context, owner_id, share_id)
-        check_etag(share.etag, etag)
-        if send_as and not share.send_as:
-            _check_send_as(context, owner_id)
-        send_as = share.send_as if send_as is None else send_as
-        letters = _parse_rights(share.rights if rights is None else rights, send_as)
-        await _write(acl, share.mailbox_id, share.grantee, letters, send_as, subfolders)
-        return await get_share(context, owner_id, share_id)
+
+    async def attempt() -> AccountShare:
+        async with _open_access_list(context, owner_id, "rights") as (_, acl):
+            share = await get_share(context, owner_id, share_id)
+            check_etag(share.etag, etag)
+            if send_as and not share.send_as:
+                _check_send_as(context, owner_id)
+            can_send = share.send_as if send_as is None else send_as
+            letters = _parse_rights(share.rights if rights is None else rights, can_send)
+            acl.precondition = _require_unchanged(context, owner_id, share, strict=bool(etag))
+            await _write(acl, share.mailbox_id, share.grantee, letters, can_send, subfolders)
+            return await get_share(context, owner_id, share_id)
+
+    return await retry_on_conflict(owner_id, attempt, has_etag=bool(etag))
+
+
+def _require_unchanged(
+    context: AdminContext, owner_id: str, share: AccountShare, *, strict: bool
+) -> RightsPrecondition:
+    async def check() -> None:
+        check_etag((await get_share(context, owner_id, share.id)).etag, share.etag)
+
+    return RightsPrecondition(check, strict=strict)
 
 
 async def revoke(
@@ -171,6 +188,8 @@ async def revoke(
     async with _open_access_list(context, owner_id, "") as (_, acl):
         share = await get_share(context, owner_id, share_id)
         check_etag(share.etag, etag)
+        if etag:
+            acl.precondition = _require_unchanged(context, owner_id, share, strict=True)
         if subfolders:
             check_subtree(share.mailbox)
             await acl.revoke_subtree(share.mailbox_id, share.grantee)
@@ -278,12 +297,8 @@ async def _open_access_list(
     acl = grants.AccessList(
         context.client, owner.account_id, owner.incarnation, policy, dry_run=dry_run
     )
-    # The changes of an operator have no precondition that a lock would have to preserve.
-    async with (
-        nullcontext() if context.is_operator else hold_locks(context, fold(owner.account_id))
-    ):
-        with context.attribute_errors(field), use_delimiter(context.delimiter):
-            yield owner, acl
+    with context.attribute_errors(field), use_delimiter(context.delimiter):
+        yield owner, acl
 
 
 async def _list(context: AdminContext, owner: Account) -> list[AccountShare]:

@@ -11,6 +11,7 @@ from mailraft.accounts.administration.errors import InvalidValueError
 from mailraft.accounts.administration.targets import build_checked_entry
 from mailraft.accounts.aliases.cleanup import verify_targets
 from mailraft.accounts.aliases.owners import TargetOwners
+from mailraft.wire.addresses import fold
 
 
 class TargetUpdate:
@@ -32,7 +33,9 @@ class TargetUpdate:
         before = self._before
         if is_edit:
             await self._owners.look_up(before.targets)
-            self._obsolete = list(filter(self._owners.is_obsolete, targets))
+            # A form shows international names in another spelling than the stored one.
+            obsolete = {fold(each) for each in before.targets if self._owners.is_obsolete(each)}
+            self._obsolete = [each for each in targets if fold(each) in obsolete]
         remaining = [each for each in targets if each not in self._obsolete]
         if self._obsolete and not remaining and not before.is_account:
             raise InvalidValueError(

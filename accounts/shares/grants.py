@@ -9,6 +9,11 @@ from typing import Final, NamedTuple, TypeVar
 from mailraft.accounts.addresses.rename_intents import CopyMark
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares import names
+from mailraft.accounts.shares.concurrent_changes import (
+    RightsPrecondition,
+    confirm_grants,
+    find_missed_changes,
+)
 from mailraft.accounts.shares.errors import InvalidGrantError, UnknownGranteeError
 from mailraft.accounts.shares.grantees import filter_current, find_grantee_account
 from mailraft.accounts.shares.pointers import add_pointer
@@ -108,6 +113,9 @@ class AccessList:
         self._policy, self._dry_run, self._on_grant = policy, dry_run, on_grant
         owner = client.for_incarnation(owner_id, incarnation)
         self._owner = owner if actor is None else owner.for_principal(actor)
+        self.precondition: RightsPrecondition | None = None  # It applies to the next write.
+        # These are the mailbox and the result of the read on which the next write is based.
+        self._last_read: tuple[str, list[Grant]] = ("", [])
 
     async def list_entries(self, mailbox_id: str) -> list[AclEntry]:
         """Return the rights that each grantee has in a mailbox or in the whole account."""
@@ -151,6 +159,8 @@ class AccessList:
             grant = Grant(mailbox_id=mailbox_id, grantee=each, rights=rights, send_as=send_as)
             changes.append(RightsChange(grant=grant, mode=_MODES[mode]))
         await self._write(changes)
+        if is_granting and current is not None and not self._dry_run:
+            await confirm_grants(self._client, self._owner_id, self._incarnation, changes[-1:])
         if is_granting:
             self._on_grant()
         return existing[0].grantee if current is None else current
@@ -199,6 +209,9 @@ class AccessList:
             return [Grant(mailbox_id=each, grantee=grantee, rights=rights) for each in subtree]
 
         granted, _ = await self._replace_in_subtree(mailbox_id, identifier, build_grants)
+        if not self._dry_run:
+            written = [RightsChange(grant=each) for each in granted]
+            await confirm_grants(self._client, self._owner_id, self._incarnation, written)
         self._on_grant()
         return granted
 
@@ -236,9 +249,11 @@ class AccessList:
         raise errors.OverloadedError("the subfolders keep changing; retry later")
 
     async def _read(self, mailbox_id: str) -> list[Grant]:
-        return await self._owner.list_rights(
+        grants = await self._owner.list_rights(
             self._owner_id, mailbox_id, consistency=Consistency.LINEARIZABLE
         )
+        self._last_read = (mailbox_id, grants)
+        return grants
 
     async def _look_up(self, mailbox_id: str, identifier: str) -> _NamedGrantee:
         # This read comes first, so that an actor without the right `a` learns and writes nothing.
@@ -247,6 +262,12 @@ class AccessList:
         found = await _look_up(self._client, identifier, self._owner_id, self._policy, grants)
         if found.current is None and not found.grants:
             raise _build_unknown_error(identifier)
+        if grants and not found.grants:
+            # A rename may have moved the grants to this name since they were read.
+            renewed = [
+                each for each in await self._read(mailbox_id) if each.grantee == found.current
+            ]
+            return found._replace(grants=renewed)
         return found
 
     async def _check_account_grants(self, grants: list[Grant], rights: str, mode: str) -> None:
@@ -268,9 +289,23 @@ class AccessList:
             raise _build_unknown_error(names.format_identifier(grantee)) from None
 
     async def _write(self, changes: Sequence[RightsChange]) -> None:
-        for batch in split_changes(() if self._dry_run else changes):
+        while changes and not self._dry_run:
+            for batch in split_changes(changes):
+                await self._write_batch(batch)
+                await revoke_in_copy(self._client, self._owner_id, batch)
+            mailbox_id, before = self._last_read
+            try:
+                appeared = _subtract(await self._read(mailbox_id), before) if before else []
+            except (errors.NotFoundError, errors.RightsMissingError):
+                return  # An actor may have revoked its own rights.
+            changes = await find_missed_changes(self._client, changes, appeared)
+
+    async def _write_batch(self, batch: Sequence[RightsChange]) -> None:
+        if self.precondition is None:
             await write_once(self._owner.set_rights, self._owner_id, batch)
-            await revoke_in_copy(self._client, self._owner_id, batch)
+        else:
+            await self.precondition.write(self._owner, self._owner_id, batch)
+            self.precondition = None
 
 
 async def _look_up(

@@ -14,6 +14,7 @@ from typing import Final
 from mailraft.accounts.dry_run import check_new_account
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares import names
+from mailraft.accounts.shares.concurrent_changes import confirm_grants
 from mailraft.accounts.shares.errors import InvalidGrantError, UnknownGranteeError
 from mailraft.accounts.shares.grantees import filter_current, is_valid_name, read_group
 from mailraft.accounts.shares.grants import AccessList, require_sharing, resolve_grantee
@@ -23,7 +24,7 @@ from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.v1 import common_pb2
 from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Grantee, Principal
-from mailraft.v1.rights_pb2 import Grant
+from mailraft.v1.rights_pb2 import Grant, RightsChange
 from mailraft.wire import limits
 from mailraft.wire.addresses import fold
 
@@ -138,8 +139,13 @@ async def add_members(
         if each.kind != common_pb2.GRANTEE_KIND_ACCOUNT:
             raise InvalidGrantError("only users can be members of a group")
         await add_pointer(client, each, group.account_id, group.incarnation, dry_run=True)
-    for each in () if dry_run else grantees:
-        await join_group(client, group, each)
+    if not dry_run:
+        for each in grantees:
+            await join_group(client, group, each)
+        written = [
+            RightsChange(grant=Grant(grantee=each, rights=_MEMBER_RIGHTS)) for each in grantees
+        ]
+        await confirm_grants(client, group.account_id, group.incarnation, written)
     return [each.name for each in grantees]
 
 
@@ -154,8 +160,12 @@ async def remove_members(
     """Remove users from a group, and return the account ids of those who were members."""
     preview = AccessList(client, group.account_id, group.incarnation, policy, dry_run=True)
     grantees = [grant.grantee for each in members for grant in await preview.revoke(each)]
-    for each in () if dry_run else grantees:
-        await leave_group(client, group, each)
+    if not dry_run:
+        # An access list also finds a membership that a rename moves during the removal.
+        acl = AccessList(client, group.account_id, group.incarnation, policy)
+        for member in dict.fromkeys(members):
+            for grant in await acl.revoke(member):
+                await _wake_sessions(client, group, grant.grantee)
     return [each.name for each in grantees]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from mailraft.accounts.retry import write_once
+from mailraft.accounts.shares.concurrent_changes import confirm_grants
 from mailraft.accounts.shares.errors import InvalidGrantError
 from mailraft.accounts.shares.grants import resolve_grantee, split_changes
 from mailraft.accounts.shares.pointers import add_pointer
@@ -14,7 +15,7 @@ from mailraft.accounts.special_use import DEFAULT_MAILBOXES
 from mailraft.client import AsyncClient, errors
 from mailraft.v1 import common_pb2
 from mailraft.v1.account_pb2 import Account
-from mailraft.v1.rights_pb2 import Grant
+from mailraft.v1.rights_pb2 import Grant, RightsChange
 from mailraft.wire.name_search import TEAM_ATTRIBUTE
 from mailraft.wire.rights import LETTERS
 
@@ -42,8 +43,12 @@ async def admit_members(
             await write_once(team.create_mailbox, account_id, name, role=role, subscribed=True)
     for each in members:
         await add_pointer(client, each, account_id, incarnation)
-    for batch in split_changes([Grant(grantee=e, rights=LETTERS, send_as=True) for e in members]):
+    changes = [
+        RightsChange(grant=Grant(grantee=each, rights=LETTERS, send_as=True)) for each in members
+    ]
+    for batch in split_changes(changes):
         await write_once(team.set_rights, account_id, batch)
+    await confirm_grants(client, account_id, incarnation, changes)
 
 
 async def describe_passwords(client: AsyncClient, account: Account) -> list[str]:

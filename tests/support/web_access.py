@@ -172,4 +172,7 @@ CASES = {
     "PUT /api/v1/aliases/{alias}": _call(targets=_TARGETS),
     "PATCH /api/v1/aliases/{alias}": _call(targets=_TARGETS),
     "DELETE /api/v1/aliases/{alias}": _call(),
+    "GET /api/v1/accounts/{account}/deletion": _call(),
+    "GET /api/v1/aliases/{alias}/deletion": _call(),
+    "GET /api/v1/groups/{group}/deletion": _call(),
 }

@@ -7,6 +7,7 @@ from typing import Final
 from mailraft.accounts import search
 from mailraft.accounts.administration import (
     accounts,
+    deletions,
     forwarding,
 )
 from mailraft.accounts.administration.errors import InvalidValueError
@@ -15,6 +16,7 @@ from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.v1.account_pb2 import Account
 from mailraft.web.api import requests, resources
+from mailraft.web.api.deletions import DeletionResource, describe_effects
 from mailraft.web.api.operations import ApiCall, ApiResult, OperationGroup, build_location
 from mailraft.web.api.paging import decode_cursor, encode_cursor
 
@@ -97,7 +99,9 @@ async def update_account(
 
 
 @OPERATIONS.add("DELETE", "/accounts/{account}", has_etag=True)
-async def delete_account(call: ApiCall) -> ApiResult[None]:
+async def delete_account(
+    call: ApiCall, query: requests.DeletionQuery
+) -> ApiResult[DeletionResource | None]:
     """Delete an account and all its mail.
 
     Only a backup can restore it. It is removed from all aliases, and an alias without any other
@@ -105,8 +109,10 @@ async def delete_account(call: ApiCall) -> ApiResult[None]:
     has the same id.
     """
     account = await _read(call)
-    await accounts.delete_account(call.admin, account.account_id, etag=call.match(account.etag))
-    return ApiResult(None)
+    etag = call.match(account.etag)
+    plan = await deletions.plan_deletion(call.admin, account.account_id)
+    report = await deletions.run_deletion(call.admin, plan, etag=etag)
+    return ApiResult(describe_effects(report.effects) if query.report else None)
 
 
 @OPERATIONS.add("GET", "/accounts/{account}/quota", has_etag=True)

@@ -6,11 +6,13 @@ from typing import Final
 
 from mailraft.accounts.administration import (
     aliases,
+    deletion_effects,
 )
 from mailraft.accounts.administration.errors import NameInUseError
 from mailraft.client import errors
 from mailraft.v1.login_pb2 import Alias
 from mailraft.web.api import requests, resources
+from mailraft.web.api.deletions import DeletionResource, describe_effects
 from mailraft.web.api.operations import ApiCall, ApiResult, OperationGroup, build_location
 from mailraft.web.api.paging import decode_cursor, encode_cursor
 from mailraft.wire.addresses import fold
@@ -88,14 +90,18 @@ async def update_alias(
 
 
 @OPERATIONS.add("DELETE", "/aliases/{alias}", has_etag=True)
-async def delete_alias(call: ApiCall) -> ApiResult[None]:
+async def delete_alias(
+    call: ApiCall, query: requests.DeletionQuery
+) -> ApiResult[DeletionResource | None]:
     """Delete an alias.
 
     Accounts and their mail are not affected.
     """
     etag = call.match((await get_alias(call)).etag)
-    await aliases.delete_alias(call.admin, call.path["alias"], etag=etag)
-    return ApiResult(None)
+    alias = await aliases.delete_alias(call.admin, call.path["alias"], etag=etag)
+    if not query.report:
+        return ApiResult(None)
+    return ApiResult(describe_effects(await deletion_effects.describe_alias(call.admin, alias)))
 
 
 async def _find(call: ApiCall, name: str) -> Alias | None:

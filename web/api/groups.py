@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from mailraft.accounts.administration import groups
+from mailraft.accounts.administration import deletion_effects, groups
 from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.shares.groups import is_external
 from mailraft.client import errors
 from mailraft.v1.account_pb2 import Account
 from mailraft.web.api import requests, resources
+from mailraft.web.api.deletions import DeletionResource, describe_effects
 from mailraft.web.api.operations import ApiCall, ApiResult, OperationGroup, build_location
 from mailraft.web.api.paging import decode_cursor, encode_cursor, select_page
 
@@ -54,13 +55,19 @@ async def get_group(call: ApiCall) -> ApiResult[resources.GroupResource]:
 
 
 @OPERATIONS.add("DELETE", "/groups/{group}")
-async def delete_group(call: ApiCall) -> ApiResult[None]:
+async def delete_group(
+    call: ApiCall, query: requests.DeletionQuery
+) -> ApiResult[DeletionResource | None]:
     """Delete a group.
 
     Its rights end at once. A later group with the same name has neither its rights nor its members.
     """
+    report = None
+    if query.report:
+        group = await groups.get_group(call.admin, call.path["group"])
+        report = describe_effects(await deletion_effects.describe_account(call.admin, group))
     await groups.delete_group(call.admin, call.path["group"])
-    return ApiResult(None)
+    return ApiResult(report)
 
 
 @OPERATIONS.add("GET", "/groups/{group}/members")

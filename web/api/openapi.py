@@ -130,10 +130,12 @@ def _list_parameters(operation: ApiOperation) -> Iterator[_Json]:
 
 
 def _list_successes(operation: ApiOperation) -> Iterator[tuple[str, _Json]]:
-    if operation.result is None:
+    if operation.result is None or operation.may_be_empty:
         yield "204", {"description": "The change has been made."}
+    if operation.result is None:
         return
-    headers = {"ETag": _describe_header("The value for If-Match.")} if operation.has_etag else {}
+    has_etag = operation.has_etag and operation.method != "DELETE"
+    headers = {"ETag": _describe_header("The value for If-Match.")} if has_etag else {}
     response = {
         "description": inspect.getdoc(operation.result),
         "content": {"application/json": _refer_to(operation.result)},

@@ -75,6 +75,7 @@ class ApiOperation:
     result: type[ResourceModel] | None
     has_etag: bool
     may_create: bool
+    may_be_empty: bool = False
 
     @property
     def accepts_if_match(self) -> bool:
@@ -97,10 +98,20 @@ class OperationGroup(list[ApiOperation]):
         def register(handler: _Handler) -> _Handler:
             hints = get_type_hints(handler)
             (result,) = get_args(hints["return"])
+            may_be_empty = type(None) in get_args(result)
+            if may_be_empty:
+                result = get_args(result)[0]
             models = hints.get("query"), hints.get("body"), None if result is type(None) else result
             self.append(
                 ApiOperation(
-                    method, BASE_PATH + path, self._tag, handler, *models, has_etag, may_create
+                    method,
+                    BASE_PATH + path,
+                    self._tag,
+                    handler,
+                    *models,
+                    has_etag,
+                    may_create,
+                    may_be_empty,
                 )
             )
             return handler

@@ -187,6 +187,13 @@ class ShareUpdate(RequestModel):
     """Whether the grantee gets the same rights in each existing subfolder of the mailbox."""
 
 
+class DeletionQuery(RequestModel):
+    """The form of the response to a deletion."""
+
+    report: Annotated[bool, BeforeValidator(_parse_boolean)] = False
+    """Whether the response is 200 with everything that was removed, instead of 204."""
+
+
 class ShareDeleteQuery(RequestModel):
     """The extent of a revocation."""
 

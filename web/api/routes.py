@@ -18,6 +18,7 @@ from mailraft.common.errors import ClusterError
 from mailraft.web.api import (
     accounts,
     aliases,
+    deletions,
     groups,
     mailboxes,
     out_of_office,
@@ -36,7 +37,16 @@ from mailraft.wire.addresses import fold
 
 OPERATIONS: Final[list[ApiOperation]] = [
     each
-    for module in (accounts, passwords, aliases, groups, shares, mailboxes, out_of_office)
+    for module in (
+        accounts,
+        passwords,
+        aliases,
+        groups,
+        shares,
+        mailboxes,
+        out_of_office,
+        deletions,
+    )
     for each in module.OPERATIONS
 ]
 ROUTES: Final = WebRoutes()

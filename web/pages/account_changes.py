@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from mailraft.accounts.administration import accounts, passwords, shares
+from mailraft.accounts.administration import accounts, deletions, passwords, shares
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.administration.quotas import AccountLimits
@@ -19,10 +19,10 @@ from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.v1.account_pb2 import Account
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebHandler, WebRoutes
+from mailraft.web.pages.deletions import format_effects, report_deletion
 from mailraft.web.pages.formats import (
     build_url,
     format_exact_size,
-    format_number,
 )
 from mailraft.web.pages.forms import (
     FormError,
@@ -33,6 +33,7 @@ from mailraft.web.pages.forms import (
     render_form,
 )
 from mailraft.web.pages.forwarding import load_forwarding_form, save_forwarding_form
+from mailraft.wire.addresses import fold
 
 ROUTES: Final = WebRoutes()
 PATH: Final = "/admin/accounts"
@@ -48,6 +49,7 @@ async def show_account(context: WebContext, error: FormError | None = None) -> w
     except AdministrationError as cause:
         refusal = cause.message
     saved = await load_forwarding_form(admin, name) | {
+        "etag": account.etag,
         "max_bytes": format_exact_size(account.quota.max_bytes),
         "max_messages": str(account.quota.max_messages or ""),
     }
@@ -94,7 +96,7 @@ async def change_quota(context: WebContext, admin: AdminContext, name: str) -> s
         max_bytes=read_size(context, "max_bytes") or 0,
         max_messages=read_count(context, "max_messages") or 0,
     )
-    await accounts.update_account(admin, name, limits)
+    await accounts.update_account(admin, name, limits, etag=context.form.get("etag", ""))
     return "The quota has been saved."
 
 
@@ -149,9 +151,16 @@ async def remove_member(context: WebContext, admin: AdminContext, name: str) -> 
 
 @ROUTES.get(f"{PATH}/delete", RouteAccess.DOMAIN_ADMIN)
 async def confirm_deletion(context: WebContext, error: FormError | None = None) -> web.Response:
-    _, account = await _find_account(context)
+    admin, account = await _find_account(context)
+    plan = await deletions.plan_deletion(admin, account.account_id)
+    effects = format_effects([each for each in plan.effects if each.kind != "mail"])
     return render_form(
-        context, "admin/delete_account.html", error, account=account, path=_get_list_path(account)
+        context,
+        "admin/delete_account.html",
+        error,
+        account=account,
+        effects=effects,
+        path=_get_list_path(account),
     )
 
 
@@ -162,12 +171,11 @@ async def delete_account(context: WebContext) -> web.Response:
     admin, account = await _find_account(context)
     name = account.account_id
     _refuse_own_account(context, name)
-    if _keep_visible(context.form.get("confirmation", "")) != _keep_visible(name):
+    if fold(_keep_visible(context.form.get("confirmation", ""))) != fold(_keep_visible(name)):
         raise FormError("confirmation", "This is not the address, so nothing was deleted.")
-    notice = f"{name} has been deleted."
-    if changes := await accounts.delete_account(admin, name):
-        notice += f" It was removed from {format_number(len(changes), 'list')} of recipients."
-    return context.redirect(_get_list_path(account), notice)
+    report = await deletions.run_deletion(admin, await deletions.plan_deletion(admin, name))
+    summary = f"{name} has been deleted."
+    return report_deletion(context, _get_list_path(account), summary, report.effects)
 
 
 async def _find_account(context: WebContext) -> tuple[AdminContext, Account]:

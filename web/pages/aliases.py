@@ -6,9 +6,10 @@ from typing import Final
 
 from aiohttp import web
 
-from mailraft.accounts.administration import aliases
+from mailraft.accounts.administration import aliases, deletion_effects
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebRoutes
+from mailraft.web.pages.deletions import format_effects, report_deletion
 from mailraft.web.pages.formats import (
     format_notice,
 )
@@ -59,7 +60,10 @@ async def show_alias(context: WebContext, error: FormError | None = None) -> web
         "targets": "\n".join(map(display_name, alias.targets)),
         "etag": aliases.compute_etag(alias),
     }
-    return render_form(context, "admin/alias.html", error, saved, alias=alias)
+    effects = await deletion_effects.describe_referrers(context.administration, alias.name)
+    return render_form(
+        context, "admin/alias.html", error, saved, alias=alias, effects=format_effects(effects)
+    )
 
 
 @ROUTES.post(f"{PATH}/edit", RouteAccess.DOMAIN_ADMIN)
@@ -68,16 +72,20 @@ async def change_alias(context: WebContext) -> web.Response:
     context.audit(name := context.query.get("name", ""))
     targets, etag = read_list(context, "targets"), context.form.get("etag", "")
     try:
-        await aliases.update_alias(context.administration, name, targets, etag=etag)
+        saved = await aliases.update_alias(context.administration, name, targets, etag=etag)
     except EtagMismatchError:
         message = "Somebody has changed this alias in the meantime. Open it again from the list."
         raise FormError("", message) from None
-    return context.redirect(PATH, f"The alias {name} has been saved.")
+    return context.redirect(
+        PATH, format_notice(f"The alias {name} has been saved.", saved.warnings)
+    )
 
 
 @ROUTES.post(f"{PATH}/delete", RouteAccess.DOMAIN_ADMIN)
 @redisplay(show_alias)
 async def delete_alias(context: WebContext) -> web.Response:
     context.audit(name := context.query.get("name", ""))
-    await aliases.delete_alias(context.administration, name)
-    return context.redirect(PATH, f"The alias {name} has been deleted.")
+    admin = context.administration
+    alias = await aliases.delete_alias(admin, name, etag=context.query.get("etag", ""))
+    effects = await deletion_effects.describe_alias(admin, alias)
+    return report_deletion(context, PATH, f"The alias {name} has been deleted.", effects)

@@ -21,11 +21,13 @@ from mailraft.web.pages.formats import (
     format_sentence,
 )
 from mailraft.web.pages.problems import format_problem
-from mailraft.wire.errors import MailraftError, OverQuotaError
+from mailraft.wire.errors import EtagMismatchError, MailraftError, OverQuotaError
 
 PAGE_ROWS: Final = 50
 LISTED_VALUES_MAX: Final = 1000
 _NO_LIMIT: Final = ("unlimited", "no limit")
+
+_OUTDATED_FORM = "Somebody has changed this in the meantime, so nothing was saved. Open it again."
 
 
 class FormError(Exception):
@@ -63,7 +65,10 @@ def redisplay(
         async def handle(context: WebContext) -> web.Response:
             try:
                 with attribute_to(""):
-                    return await handler(context)
+                    try:
+                        return await handler(context)
+                    except EtagMismatchError:
+                        raise FormError("", _OUTDATED_FORM) from None
             except FormError as error:
                 return await show(context, error)
 

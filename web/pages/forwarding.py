@@ -43,8 +43,10 @@ async def change_forwarding(context: WebContext) -> web.Response:
 
 async def load_forwarding_form(admin: AdminContext, account_id: str) -> dict[str, str]:
     """Return the values of the form's fields."""
+    account = await admin.find_account(account_id, allow_own=True)
     targets, keep_copy = await forwarding.get_forwarding(admin, account_id)
     return {
+        "etag": account.etag,
         "targets": "\n".join(map(display_name, targets)),
         "keep_copy": "on" if keep_copy or not targets else "",
     }
@@ -53,7 +55,9 @@ async def load_forwarding_form(admin: AdminContext, account_id: str) -> dict[str
 async def save_forwarding_form(context: WebContext, admin: AdminContext, account_id: str) -> str:
     """Apply the submitted form, and return its confirmation."""
     targets, keep_copy = read_list(context, "targets"), read_checkbox(context, "keep_copy")
-    warnings = await forwarding.set_forwarding(admin, account_id, targets, keep_copy=keep_copy)
+    warnings = await forwarding.set_forwarding(
+        admin, account_id, targets, keep_copy=keep_copy, etag=context.form.get("etag", "")
+    )
     if not targets:
         return "New mail is not forwarded."
     return format_notice(

@@ -6,11 +6,12 @@ from typing import Final
 
 from aiohttp import web
 
-from mailraft.accounts.administration import groups
+from mailraft.accounts.administration import deletion_effects, groups
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.shares.groups import is_external
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebRoutes
+from mailraft.web.pages.deletions import format_effects, report_deletion
 from mailraft.web.pages.formats import build_url, format_number
 from mailraft.web.pages.forms import (
     PAGE_ROWS,
@@ -69,6 +70,7 @@ async def show_group(context: WebContext, error: FormError | None = None) -> web
         name=groups.get_name(group),
         is_external=is_external(group),
         members=await groups.list_members(admin, group),
+        effects=format_effects(await deletion_effects.describe_account(admin, group)),
         rights=await read_optional(groups.list_rights(admin, group)),
     )
 
@@ -97,8 +99,9 @@ async def remove_member(context: WebContext) -> web.Response:
 @redisplay(show_group)
 async def delete_group(context: WebContext) -> web.Response:
     admin, name = _begin_change(context)
+    effects = await deletion_effects.describe_account(admin, await groups.get_group(admin, name))
     await groups.delete_group(admin, name)
-    return context.redirect(PATH, f"The group {name} has been deleted.")
+    return report_deletion(context, PATH, f"The group {name} has been deleted.", effects)
 
 
 def _begin_change(context: WebContext) -> tuple[AdminContext, str]:

@@ -12,6 +12,7 @@ from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.describe import format_size
 from mailraft.cluster.cli.mail import bulk, login, lookup, references, renaming, sessions, tables
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -297,30 +298,37 @@ async def delete(
     """Delete an account and all its mail.
 
     Only a backup can restore it. The account is removed from all aliases, so that they do not
-    deliver to a later account of the same name. An alias that has no target left is deleted. Each
-    change is reported.
+    deliver to a later account of the same name. An alias that has no target left is deleted. The
+    prompt and the result name these aliases, and the shares, scripts and rights that end.
 
     Example: mailraft account delete alice
     """
-    from mailraft.accounts.deletion import AccountDeletion
+    from mailraft.accounts.administration import deletions
+    from mailraft.accounts.shares.policy import SharingPolicy
 
-    deletion = await AccountDeletion.plan(session.client, account, domains or ())
+    table = await load_domain_table(session, domains or ())
+    context = await load_admin_context(session, SharingPolicy.from_table(table))
+    report = await deletions.plan_deletion(context, account)
+    deletion = report.deletion
     print_warnings(deletion.warnings)
     count = deletion.account.usage.messages
-    session.confirm(f"Permanently delete {account} with {count} messages?", yes=yes or dry_run)
+    question = f"Permanently delete {account} with {count} messages?"
+    session.confirm(references.build_question(question, report.effects), yes=yes or dry_run)
     if not dry_run:
         try:
-            await deletion.run(session.client)
+            report = await deletions.run_deletion(context, report)
         except BaseException:
             for line in deletion.describe_interruption():
                 print_text(line, err=True)
             raise
     document = _to_json(deletion.account) | {
-        "aliases": references.describe(deletion.alias_changes),
+        "aliases": references.describe(report.alias_changes),
+        "effects": references.describe_effects(report.effects),
         "queued_mails": deletion.queued_mails,
     }
     session.print_result(f"deleted {account} messages={count}", document, dry=dry_run)
-    references.show(session, deletion.alias_changes)
+    references.show(session, report.alias_changes)
+    references.show_effects(session, report.account_effects)
 
 
 app.command("password")(login.password)

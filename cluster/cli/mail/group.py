@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.lookup import LocalDomainsOption
 from mailraft.cluster.cli.mail.sharing_options import (
@@ -13,7 +14,7 @@ from mailraft.cluster.cli.mail.sharing_options import (
     MembersOption,
     load_policy,
 )
-from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 
 if TYPE_CHECKING:
@@ -143,17 +144,20 @@ async def delete(
 
     Example: mailraft group delete sales@example.org
     """
-    from mailraft.accounts.administration import groups
+    from mailraft.accounts.administration import deletion_effects, groups
 
     context = await load_admin_context(session)
     group, members = await groups.delete_group(context, name, dry_run=True)
-    session.confirm(f"Delete the group {name} with {len(members)} members?", yes=yes or dry_run)
+    effects = await deletion_effects.describe_account(context, group)
+    question = f"Delete the group {name} with {len(members)} members?"
+    session.confirm(references.build_question(question, effects), yes=yes or dry_run)
     if not dry_run:
         # The confirmation does not cover a later group with the same name.
         await groups.delete_group(
             context.for_incarnation(group.account_id, group.incarnation), name
         )
     _print_change(session, "deleted", group, members, dry_run=dry_run)
+    print_warnings([each.description for each in effects if each.kind != "membership"])
 
 
 async def _list_members(session: CommandSession, group: Account) -> list[str]:

@@ -11,6 +11,7 @@ import typer
 from mailraft.client import MailboxRole, paths
 from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.cli.describe import format_duration
+from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.account import AccountArgument
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.quantities import parse_duration_argument
@@ -192,6 +193,9 @@ async def delete(
 
     Example: mailraft mailbox delete alice Archive/2019
     """
+    from mailraft.accounts.administration.context import AdminContext
+    from mailraft.accounts.administration.deletion_effects import describe_mailboxes
+
     mailboxes = await session.client.list_mailboxes(account)
     paths_by_id, subtree = paths.build_paths(mailboxes), [paths.find(mailboxes, mailbox)]
     for parent in subtree:  # The list grows during the iteration, which collects all descendants.
@@ -200,10 +204,15 @@ async def delete(
     if len(subtree) > 1 and not recursive:
         raise errors.MailboxHasChildrenError(f"{path} has child mailboxes: add --recursive")
     count = sum(each.total_messages for each in subtree)
+    counts = {paths_by_id[each.id]: each.total_messages for each in subtree}
+    effects = await describe_mailboxes(AdminContext.for_operator(session.client), account, counts)
     if count:
-        session.confirm(f"Delete {path} of {account} with {count} messages?", yes=yes or dry_run)
-    for each in reversed(subtree) if not dry_run else ():
-        await session.client.delete_mailbox(account, each.id, force=bool(each.total_messages))
+        question = f"Delete {path} of {account} with {count} messages?"
+        session.confirm(references.build_question(question, effects), yes=yes or dry_run)
+    if not dry_run:
+        for each in reversed(subtree):
+            await session.client.delete_mailbox(account, each.id, force=bool(each.total_messages))
+    references.show_effects(session, effects)
     session.print_result(
         f"deleted {account} {path} messages={count}",
         [_to_json(each, paths_by_id[each.id]) for each in subtree],

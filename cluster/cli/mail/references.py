@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from mailraft.cluster.cli.output import Output, print_text, print_warnings
+from mailraft.cluster.cli.output import Output, print_text, print_warnings, sanitize
 from mailraft.cluster.cli.session import CommandSession
 
 if TYPE_CHECKING:
+    from mailraft.accounts.administration.deletion_effects import DeletionEffect
     from mailraft.accounts.aliases.references import AliasChange
 
 DomainsOption = Annotated[
@@ -58,3 +59,20 @@ def show(session: CommandSession, changes: Sequence[AliasChange]) -> None:
             print_text(f"account {name} no longer forwards its mail (before: {before})")
         else:
             print_text(f"alias {name} has no target left and is deleted (before: {before})")
+
+
+def build_question(question: str, effects: Sequence[DeletionEffect]) -> str:
+    """Return the prompt of a deletion, which lists its consequences before the question."""
+    return "\n".join([*(f"- {sanitize(each.description)}" for each in effects), question])
+
+
+def describe_effects(effects: Sequence[DeletionEffect]) -> list[dict[str, object]]:
+    """Return the consequences of a deletion in the form used for JSON output."""
+    return [each._asdict() for each in effects]
+
+
+def show_effects(session: CommandSession, effects: Sequence[DeletionEffect]) -> None:
+    """Print the consequences of a deletion to standard error, which scripts do not parse."""
+    if session.output is Output.TABLE:
+        for each in effects:
+            print_text(each.description, err=True)

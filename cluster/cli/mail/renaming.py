@@ -10,6 +10,7 @@ import typer
 
 from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import emit, print_text, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.common.errors import SettingsError
@@ -47,7 +48,8 @@ async def rename(
     from mailraft.accounts.administration.names import check_renamed_name
     from mailraft.accounts.renaming import account as renaming
 
-    client, local = session.client, domains or ()
+    client = session.client
+    local = await load_domain_table(session, domains or ())
     if abandon:
         confirm_abandoning(session, account, new, yes=yes, has_options=dry_run or drop_old_address)
         await renaming.abandon_account_rename(client, account, new, domains=local)
