@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from mailraft.accounts.scripts.out_of_office import DOCUMENT, OutOfOfficeReply
 from mailraft.client import Client, Consistency, DeleteDocument, PutDocument
 from mailraft.cluster.cli import app
 from mailraft.cluster.errors import CorpusError
@@ -226,6 +227,23 @@ def test_export_and_import(node: tuple[str, Client], tmp_path: Path, format_: st
     assert (new.read(), new.read("expire_time_ms")) == (contents, expiries)
     new.write(DeleteDocument("webmail/settings"))
     assert new.run("import", directory)["documents"] == 0
+
+
+@pytest.mark.parametrize("format_", ["maildir", "mbox"])
+def test_an_out_of_office_reply(node: tuple[str, Client], tmp_path: Path, format_: str) -> None:
+    """Dovecot gets a script while the reply is on, and an import restores only the record."""
+    old = Account(*node)
+    new = Account(*node)
+    directory = tmp_path / "export"
+    old.write(PutDocument(DOCUMENT, OutOfOfficeReply(True, text_body="Away").encode()))
+    assert "out-of-office.sieve" in old.run("export", directory, "--format", format_)["notes"][0]
+    (script,) = directory.glob("*out-of-office.sieve")
+    assert 'vacation "Away";' in script.read_text()
+    assert new.run("import", directory)["passed_over"] == {}
+    assert new.read() == old.read()
+    old.write(PutDocument(DOCUMENT, OutOfOfficeReply().encode()))
+    old.run("export", directory, "--format", format_)
+    assert not script.exists()
 
 
 def test_a_repeated_export(account: Account, tmp_path: Path) -> None:

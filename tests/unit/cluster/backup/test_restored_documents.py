@@ -18,6 +18,7 @@ from mailraft.accounts.copy.mirror import AccountMirror
 from mailraft.accounts.lessons import Verdict, build_entry_ref, store_lessons
 from mailraft.accounts.queue.entries import QueueEntry, now_ms
 from mailraft.accounts.renaming import protocol as rename
+from mailraft.accounts.scripts import out_of_office
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -140,6 +141,23 @@ async def test_a_restore_keeps_the_record_of_a_rejection(client: AsyncClient, re
     await client.write_documents("alice", [PutDocument("sieve/rejected/1", b"no")])
     await restore()
     assert "sieve/rejected/1" in await read(client, "alice")
+
+
+async def test_an_out_of_office_reply_is_only_added(
+    client: AsyncClient, store: DirectoryStore
+) -> None:
+    """A restore neither turns a reply on again nor gives it to another account."""
+    name = out_of_office.DOCUMENT
+    await client.write_documents("alice", [PutDocument(name, b"on")])
+    async with BackupNodeClient(await client.cluster_map(), Insecure()) as nodes:
+        await create(nodes, store)
+        arguments = (store, nodes.map.cluster_id, RestoreTarget(client, nodes), "alice")
+        for change, content in ((PutDocument(name, b"off"), b"off"), (DeleteDocument(name), b"on")):
+            await client.write_documents("alice", [change])
+            assert "out-of-office reply" in (await restore_account(*arguments)).notes[0]
+            assert (await read(client, "alice"))[name] == content
+        await restore_account(*arguments, into="bob")
+    assert name not in await read(client, "bob")
 
 
 async def test_mail_that_arrives_meanwhile_is_kept(

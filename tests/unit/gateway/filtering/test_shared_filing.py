@@ -8,6 +8,7 @@ import pytest_asyncio
 from filtered_mail import DELIVERED, SENDER, User, make_message, run_filtering_gateway
 from mailraft.accounts.administration import groups
 from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.renaming.account import AccountRename
 from mailraft.accounts.shares.grants import AccessList
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient, errors
@@ -204,6 +205,20 @@ async def test_a_recreated_owner_receives_nothing(store, gateway, team):
     await store.create_account(team.name)
     await deliver(gateway, user)
     assert (await user.count_messages(), await team.count_messages()) == (KEPT, {})
+
+
+async def test_a_rule_follows_a_renamed_owner(store, gateway, team):
+    """The former name leads to the owner only until another account has it."""
+    user = await add_member(team)
+    former_name = team.name
+    team.name = f"new-{former_name}"
+    await AccountRename(store, former_name, team.name).run()
+    await deliver(gateway, user)
+    assert (await user.count_messages(), await team.count_messages()) == ({}, KEPT)
+    await store.delete_alias(former_name)
+    await store.create_account(former_name)
+    await deliver(gateway, user)
+    assert await user.count_messages() == await team.count_messages() == KEPT
 
 
 async def test_stored_mail_is_copied_once_and_moved_last(store, team):
