@@ -33,6 +33,13 @@ HIDDEN_LAYOUT: Final = DocumentLayout(
 LAYOUTS: Final = (HIDDEN_LAYOUT, MAILDIR_LAYOUT)
 
 
+def list_companion_files(document_file: Path) -> set[Path]:
+    """Return the absolute paths of a document file and of the script that is derived from it."""
+    path = document_file.absolute()
+    names = (each.out_of_office for each in LAYOUTS if each.documents == path.name)
+    return {path, *map(path.with_name, names)}
+
+
 @dataclass(frozen=True, slots=True)
 class DocumentEntry:
     """One line of the document file. The entry of a script has no content, which is in its file."""

@@ -7,6 +7,7 @@ that may not find its mailbox is reported.
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
@@ -29,6 +30,7 @@ class _Namespace(NamedTuple):
         return tuple(name.removeprefix(self.prefix).split(self.separator))
 
 
+_SHARED_NAME: Final = re.compile(r"#?shared[/.].", re.IGNORECASE)
 _NATIVE: Final = _Namespace(SEPARATOR)
 _NAMESPACES: Final = (
     _NATIVE,
@@ -116,6 +118,12 @@ class MailboxNameAdapter:
             return next(iter(found)), ""
         if found:
             return (), f"may be {' or '.join(quote(SEPARATOR.join(each)) for each in found)}"
+        root = re.split("[/.]", name.name)[0]
+        if _SHARED_NAME.match(name.name) and not self._look_up(root):
+            return (
+                (),
+                'seems to be shared, which needs the name Shared/OWNER/NAME and the right "i"',
+            )
         path = self._guess(name.name, known)
         is_foreign = not path and ("." in name.name or decode_name(name.name) != name.name)
         if name.command != "fileinto":

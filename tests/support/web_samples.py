@@ -27,6 +27,7 @@ USER_PAGES = tuple(
     for each in (
         "overview",
         "client",
+        "out-of-office",
         "forwarding",
         "shares",
         "deleted",
@@ -50,6 +51,7 @@ DETAIL_PAGES = (
     "/admin/groups/edit",
     "/admin/teams/deleted",
     "/account/shares/edit",
+    "/admin/accounts/out-of-office",
     "/admin/accounts/shares",
     "/admin/accounts/shares/edit",
 )

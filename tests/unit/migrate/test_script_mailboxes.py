@@ -56,6 +56,7 @@ def test_names_that_work_are_left_alone():
     ("rule", "remark"),
     [
         ('fileinto "Gone";', 'line 2: the mailbox "Gone" does not exist'),
+        ('fileinto "shared/info@example.org/INBOX";', "seems to be shared"),
         ('fileinto "INBOX.Both";', 'may be "Both" or "INBOX/Both"'),
         ('fileinto :create "example.org";', "will be created with this name"),
         ('if mailboxexists "Gone.Away" {}', "the test is false"),

@@ -139,3 +139,16 @@ def test_subfolders_are_granted_and_revoked():
         assert "needs --mailbox" in run_line(f"share {verb} alice bob --subfolders").stderr
     assert len(change("share revoke alice bob --mailbox Work --subfolders")) == 2
     assert not list_rights("alice")
+
+
+def test_the_out_of_office_reply_of_a_team():
+    """A dry run stores nothing, an error names its option, and the text outlasts `disable`."""
+    run("share create info --member bob")
+    Path("reply.txt").write_bytes("\ufeffGrüße\r\n".encode())
+    command = "out-of-office set info --text-file reply.txt --last-day"
+    assert "--last-day: the last day" in run_line(f"{command} yesterday").stderr
+    predicted = run(f"{command} 24.12.2130 --dry-run")
+    assert run("out-of-office show info")["state"] == "off"
+    assert run(f"{command} 24.12.2130") == predicted == run("out-of-office show info")
+    disabled = run("out-of-office disable info")
+    assert (disabled["state"], disabled["text_body"]) == ("off", "Grüße")
