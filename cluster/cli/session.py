@@ -29,6 +29,7 @@ from mailraft.cluster.cli.output import (
     emit,
     fail,
     print_result,
+    print_warnings,
     report_errors,
 )
 from mailraft.cluster.cli.quantities import make_duration_parser
@@ -94,6 +95,7 @@ class CommandSession:
         self._resolve = partial(resolve_connection, server, certs, insecure, role)
         self._resolve_admin = partial(resolve_connection, server, certs, insecure, "admin")
         self._exit_stack = AsyncExitStack()
+        self.deferred_warnings: list[str] = []
 
     async def close(self) -> None:
         await self._exit_stack.aclose()
@@ -173,6 +175,13 @@ class CommandSession:
         """Print the command's result as one line of text or as one JSON document."""
         print_result(self.output, line, document, dry=dry)
 
+    def warn(self, warning: str) -> None:
+        """Print a warning. With JSON it waits for success, so that an error remains parsable."""
+        if self.output is Output.JSON:
+            self.deferred_warnings.append(warning)
+        else:
+            print_warnings([warning])
+
     def print_table(self, headers: tuple[str, ...], rows: list[tuple[object, ...]]) -> None:
         """Print a table below the result line. Nothing is printed in JSON mode or without rows."""
         if self.output is Output.TABLE and rows:
@@ -251,6 +260,7 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
             session = CommandSession(role, server, certs, insecure, output)
             try:
                 await cast("Any", function)(session, **parameters)
+                print_warnings(session.deferred_warnings)
             finally:
                 await session.close()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mailraft.cluster.cli.mail.domain_table import load_domain_table
-from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.cli.session import CommandSession
 
 if TYPE_CHECKING:
@@ -26,5 +25,5 @@ async def load_admin_context(
         session.client,
         policy=policy,
         delimiter=policy.get_table().delimiter,
-        warn=lambda warning: print_warnings([warning]),
+        warn=session.warn,
     )

@@ -12,9 +12,9 @@ from mailraft.client import MailboxRole, paths
 from mailraft.cluster.cli.connect import resolve_connection
 from mailraft.cluster.cli.describe import format_duration
 from mailraft.cluster.cli.mail import references
-from mailraft.cluster.cli.mail.account import AccountArgument
+from mailraft.cluster.cli.mail.account import AccountArgument, parse_age
+from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.output import emit, print_warnings
-from mailraft.cluster.cli.quantities import parse_duration_argument
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.v1 import common_pb2, mailbox_pb2
@@ -268,17 +268,17 @@ async def set_expiry_(
 
     Example: mailraft mailbox set-expiry alice Trash 30d
     """
-    from mailraft.accounts.expiry import set_expiry
+    from mailraft.accounts.administration.mailboxes import set_age
 
-    words = {"never": 0, "default": None}
-    after_ms = words[age] if age in words else parse_duration_argument(age)
+    after_ms = parse_age(age)
     mailboxes = await session.client.list_mailboxes(account)
     target = paths.find(mailboxes, mailbox)
     path = paths.build_paths(mailboxes)[target.id]
     if after_ms and target.total_messages:
         question = f"Expunge all mail, now and later, that has been in {path} for {age}?"
         session.confirm(question, yes=yes or dry_run)
-    await set_expiry(session.client, account, target.id, after_ms, dry_run=dry_run)
+    context = await load_admin_context(session)
+    await set_age(context, account, target.id, after_ms, dry_run=dry_run)
     session.print_result(
         f"updated {account} {path} expunge_after={age}",
         {"mailbox": path, "expunge_after_ms": after_ms},

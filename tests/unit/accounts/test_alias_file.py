@@ -112,3 +112,10 @@ def test_included_files_are_expanded(tmp_path: Path) -> None:
     assert f"{inner}, line 2: delivery to a command" in parse_line(f"l: :include:{outer}").error
     os.mkfifo(fifo)
     assert "not a regular file" in parse_line(f"list: :include:{fifo}").error
+
+
+def test_a_display_name_is_not_taken_for_the_name_of_an_alias():
+    """Only targets can have display names."""
+    wrong, right = alias_file.parse(b"Sales <s@example.org> anna\ninfo Ben <b@example.org>, anna")
+    assert "display name" in wrong.error
+    assert right.targets == ["b@example.org", "anna"]

@@ -88,3 +88,13 @@ async def test_a_back_end_decides_on_external_groups_only(store, hook, monkeypat
             hook.groups = []
             while "carol" in await gateway.look_up("senders", TEAM):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
+
+
+async def test_a_back_end_cannot_log_in_to_a_team(store, hook):
+    """The shared login that a directory still has would be a way in that nothing shows."""
+    await create_team(AdminContext.for_operator(store), "sales", [])
+    hook.users["sales"] = "sales"
+    async with run_login_gateway(store, LoginOptions([hook.create_backend()])) as gateway:
+        assert await gateway.log_in("postfix_sasl", "sales", HOOK_PASSWORD) == "failed"
+        await store.update_account("sales", attributes={})
+        assert await gateway.log_in("postfix_sasl", "sales", HOOK_PASSWORD) == "ok"
