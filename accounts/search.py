@@ -227,6 +227,14 @@ async def search_names(
     return NamePage(names[:limit], names[limit - 1] if has_more else "", total)
 
 
+def parse_usage_position(after: str) -> tuple[int, str]:
+    """Return the value and the name at which a page of a search by usage has ended."""
+    position = re.fullmatch(r"([0-9]{1,20}):(.*)", after or "0:", re.DOTALL)
+    if position is None or int(position[1]) > USAGE_VALUE_MAX:
+        raise errors.BadPageTokenError("the page token does not belong to a list in this order")
+    return int(position[1]), position[2]
+
+
 async def _rank_names(
     client: AsyncClient,
     search: Callable[..., Awaitable[account_pb2.SearchNamesResponse]],
@@ -234,15 +242,13 @@ async def _rank_names(
     after: str,
     limit: int,
 ) -> NamePage[str]:
-    position = re.fullmatch(r"([0-9]{1,20}):(.*)", after or "0:", re.DOTALL)
-    if position is None or int(position[1]) > USAGE_VALUE_MAX:
-        raise errors.BadPageTokenError("the cursor does not belong to a list in this order")
+    after_value, after_name = parse_usage_position(after)
     query = account_pb2.UsageQuery(
         order=_USAGE_ORDERS[usage.order],
         min_percent=usage.min_percent,
-        after_value=int(position[1]),
+        after_value=after_value,
     )
-    search = partial(search, usage=query, after=position[2], limit=limit)
+    search = partial(search, usage=query, after=after_name, limit=limit)
     responses = await _query_all_shards(client, search)
     if any(len(each.usage_values) != len(each.names) for each in responses):
         raise errors.FeatureNotEnabledError("a search by usage requires nodes of 0.7.0 or newer")

@@ -8,8 +8,9 @@ from contextlib import suppress
 from typing import TypeVar
 
 from mailraft.accounts.administration.errors import InvalidValueError
+from mailraft.accounts.search import parse_usage_position
 from mailraft.web.api.requests import PageQuery
-from mailraft.wire import limits
+from mailraft.wire import errors, limits
 
 _Item = TypeVar("_Item")
 
@@ -24,11 +25,11 @@ def decode_cursor(cursor: str, *, has_value: bool = False) -> str:
 
     Raises InvalidValueError.
     """
-    with suppress(ValueError):
+    with suppress(ValueError, errors.BadPageTokenError):
         key = base64.urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4))
         name = key
-        if has_value and key:
-            _, name = key.split(b":", 1)
+        if has_value:
+            name = parse_usage_position(key.decode())[1].encode()
         if len(name) <= limits.ACCOUNT_ID_MAX_BYTES:
             return key.decode()
     raise InvalidValueError("the cursor must be the next_cursor of a page", "cursor")
