@@ -22,7 +22,7 @@ OPERATIONS: Final = OperationGroup("Aliases")
 
 @OPERATIONS.add("GET", "/aliases")
 async def list_aliases(
-    call: ApiCall, query: requests.NameQuery
+    call: ApiCall, query: requests.AliasQuery
 ) -> ApiResult[resources.AliasPageResource]:
     """List or search aliases.
 
@@ -30,7 +30,12 @@ async def list_aliases(
     """
     after = decode_cursor(query.cursor)
     page = await aliases.list_aliases(
-        call.admin, query.search, domain=query.domain, after=after, limit=query.limit
+        call.admin,
+        query.search,
+        domain=query.domain,
+        target=query.target or "",
+        after=after,
+        limit=query.limit,
     )
     items, cursor = [*map(_describe, page.items)], encode_cursor(page.next_after)
     return ApiResult(resources.AliasPageResource(items=items, next_cursor=cursor))

@@ -63,6 +63,13 @@ class NameQuery(PageQuery):
     """Return only names in this domain."""
 
 
+class AliasQuery(NameQuery):
+    """A search for aliases."""
+
+    target: _Name | None = None
+    """Return only aliases that have this whole address as a target, in any spelling."""
+
+
 class AccountQuery(NameQuery):
     """A search for accounts."""
 

@@ -24,6 +24,7 @@ from mailraft.web.api import (
     out_of_office,
     parsing,
     passwords,
+    review,
     shares,
 )
 from mailraft.web.api.idempotency import RequestAttempt, run_once
@@ -45,6 +46,7 @@ OPERATIONS: Final[list[ApiOperation]] = [
         shares,
         mailboxes,
         out_of_office,
+        review,
         deletions,
     )
     for each in module.OPERATIONS

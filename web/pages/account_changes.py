@@ -6,12 +6,21 @@ form also names the incarnation, so that an old page cannot change a later accou
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from aiohttp import web
 
-from mailraft.accounts.administration import accounts, deletions, passwords, shares
+from mailraft.accounts.administration import (
+    accounts,
+    deletions,
+    filters,
+    out_of_office,
+    passwords,
+    review,
+    shares,
+)
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.administration.quotas import AccountLimits
@@ -26,13 +35,15 @@ from mailraft.web.pages.formats import (
 )
 from mailraft.web.pages.forms import (
     FormError,
+    read_address,
+    read_checkbox,
     read_count,
     read_size,
-    read_text,
     redisplay,
     render_form,
 )
 from mailraft.web.pages.forwarding import load_forwarding_form, save_forwarding_form
+from mailraft.web.pages.lookups import pin_account, read_optional
 from mailraft.wire.addresses import fold
 
 ROUTES: Final = WebRoutes()
@@ -64,8 +75,20 @@ async def show_account(context: WebContext, error: FormError | None = None) -> w
         path=_get_list_path(account),
         refusal=refusal,
         passwords=await passwords.list_passwords(admin, name),
-        shares=await shares.list_shares(admin, name) if is_team else [],
+        **({} if refusal else await _read_review(admin, name)),
     )
+
+
+async def _read_review(admin: AdminContext, name: str) -> dict[str, object]:
+    parts: dict[str, Awaitable[object]] = {
+        "sources": review.list_sources(admin, name),
+        "received": review.list_received(admin, name),
+        "shares": shares.list_shares(admin, name),
+        "filters": filters.summarize_filters(admin, name),
+        "reply": out_of_office.get_reply(admin, name),
+    }
+    results = await asyncio.gather(*map(read_optional, parts.values()))
+    return dict(zip(parts, results, strict=True))
 
 
 def _add_form(action: str) -> Callable[[_Change], WebHandler]:
@@ -137,9 +160,24 @@ async def enable_account(_: WebContext, admin: AdminContext, name: str) -> str:
     return "The account has been enabled."
 
 
+@_add_form("hand-over")
+async def hand_over(context: WebContext, admin: AdminContext, name: str) -> str:
+    colleague = read_address(context, "grantee")
+    share = await shares.hand_over(
+        admin, name, colleague, send_as=read_checkbox(context, "send_as")
+    )
+    return f"{share.grantee} now has full access to this mail, below “Shared” in a mail client."
+
+
+@_add_form("deactivate-filters")
+async def deactivate_filters(_: WebContext, admin: AdminContext, name: str) -> str:
+    await filters.deactivate_filters(admin, name)
+    return "The filters have been turned off."
+
+
 @_add_form("add-member")
 async def add_member(context: WebContext, admin: AdminContext, name: str) -> str:
-    await shares.add_member(admin, name, member := read_text(context, "members"))
+    await shares.add_member(admin, name, member := read_address(context, "members"))
     return f"{member} is now a member."
 
 
@@ -179,9 +217,8 @@ async def delete_account(context: WebContext) -> web.Response:
 
 
 async def _find_account(context: WebContext) -> tuple[AdminContext, Account]:
-    admin, name = context.administration, context.query.get("name", "")
-    if incarnation := context.query.get("incarnation"):
-        admin = admin.for_incarnation(name, incarnation)
+    name = context.query.get("name", "")
+    admin = pin_account(context, name)
     return admin, await accounts.get_account(admin, name)
 
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from aiohttp import web
 
+from mailraft.accounts.addresses.typed import extract_address
 from mailraft.accounts.administration import aliases, deletion_effects
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebRoutes
@@ -32,8 +33,13 @@ PATH: Final = "/admin/aliases"
 @ROUTES.get(PATH, RouteAccess.DOMAIN_ADMIN)
 async def list_aliases(context: WebContext) -> web.Response:
     text, cursor = get_search(context), context.query.get("cursor", "")
-    page = await aliases.list_aliases(context.administration, text, after=cursor, limit=PAGE_ROWS)
-    return context.render("admin/aliases.html", page=page, search=text, cursor=cursor)
+    target = extract_address(context.query.get("target", ""))
+    page = await aliases.list_aliases(
+        context.administration, text, target=target, after=cursor, limit=PAGE_ROWS
+    )
+    return context.render(
+        "admin/aliases.html", page=page, search=text, target=target, cursor=cursor
+    )
 
 
 @ROUTES.get(f"{PATH}/new", RouteAccess.DOMAIN_ADMIN)

@@ -6,7 +6,7 @@ from typing import Final
 
 from aiohttp import web
 
-from mailraft.accounts.administration import forwarding
+from mailraft.accounts.administration import filters, forwarding
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.web.core.context import WebContext
 from mailraft.web.core.routes import RouteAccess, WebRoutes
@@ -20,6 +20,7 @@ from mailraft.web.pages.forms import (
     redisplay,
     render_form,
 )
+from mailraft.web.pages.lookups import read_optional
 from mailraft.wire.addresses import display_name
 
 ROUTES: Final = WebRoutes()
@@ -29,8 +30,16 @@ PATH: Final = "/account/forwarding"
 @ROUTES.get(PATH, RouteAccess.USER)
 async def show_forwarding(context: WebContext, error: FormError | None = None) -> web.Response:
     saved = await load_forwarding_form(context.administration, context.caller.account_id)
+    summary = await read_optional(
+        filters.summarize_filters(context.administration, context.caller.account_id)
+    )
     return render_form(
-        context, "account/forwarding.html", error, saved, is_on=bool(saved["targets"])
+        context,
+        "account/forwarding.html",
+        error,
+        saved,
+        filters=summary,
+        is_on=bool(saved["targets"]),
     )
 
 
@@ -59,7 +68,7 @@ async def save_forwarding_form(context: WebContext, admin: AdminContext, account
         admin, account_id, targets, keep_copy=keep_copy, etag=context.form.get("etag", "")
     )
     if not targets:
-        return "New mail is not forwarded."
+        return "No forwarding addresses are set. This does not change any filters."
     return format_notice(
         f"New mail is forwarded, and {'a' if keep_copy else 'no'} copy is kept.", warnings
     )

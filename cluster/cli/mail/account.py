@@ -10,7 +10,16 @@ import typer
 
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.describe import format_size
-from mailraft.cluster.cli.mail import bulk, login, lookup, references, renaming, sessions, tables
+from mailraft.cluster.cli.mail import (
+    account_review,
+    bulk,
+    login,
+    lookup,
+    references,
+    renaming,
+    sessions,
+    tables,
+)
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import (
@@ -334,6 +343,7 @@ async def delete(
 app.command("password")(login.password)
 app.command("check-password")(lookup.check_password)
 app.command("resolve")(lookup.resolve)
+app.command()(account_review.review)
 app.command("disable")(sessions.disable)
 app.command("enable")(sessions.enable)
 app.command("import")(login.import_)

@@ -16,6 +16,7 @@ PROCESSES = {"gateway", "node", "router", "web"}
 # These commands need no dry run, because they are read-only.
 READ_ONLY = {
     *("share list", "group list", "admin list", "token list"),
+    "account review",
     *("locate", "top", "hot", "slow-log", "version", "node list", "node status", "account show"),
     *(
         "account log-name",
