@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from mailraft.accounts.export_report import ExportedTable, ExportRemark
+from mailraft.accounts.shares import exported_groups
 from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import ProgressBar
@@ -16,9 +17,11 @@ from mailraft.v1 import account_pb2
 from mailraft.wire import errors
 
 CONCURRENT_READS: Final = 16
+_MESSAGE_COUNT_END: Final = 2**32 - 1  # Dovecot 2.4 stores this limit in 32 bits.
 # This is Dovecot's default for auth_username_chars, after auth_username_format has been applied.
 _DEFAULT_USER_NAME = re.compile(r"[a-z0-9.\-_@]+")
 _WRITABLE_USER_NAME = re.compile(r"[^\s:|#][^\s:|]*")
+_WRITABLE_GROUP_NAME = re.compile(r"[^\s,%\"\\]+")
 
 
 async def export_accounts(
@@ -26,12 +29,17 @@ async def export_accounts(
 ) -> ExportedTable:
     """Return a passwd-file with one line per account. The client needs an operator certificate."""
     table = ExportedTable()
+    memberships = await exported_groups.list_memberships(client)
+    has_domain_groups = await exported_groups.has_several_domains(client)
 
     async def export(account: account_pb2.Account) -> None:
         name = account.account_id
+        groups = list(memberships.get(name, ()))
+        if has_domain_groups:
+            groups.append(exported_groups.format_domain_group(name))
         try:
             hashes = await client.for_incarnation(name, account.incarnation).export_passwords(name)
-            _add_account(table, account, hashes)
+            _add_account(table, account, hashes, groups)
         except errors.AccountNotFoundError:
             table.notices.append(ExportRemark(name, "the account was deleted during the export"))
         bar.advance(1)
@@ -43,7 +51,10 @@ async def export_accounts(
 
 
 def _add_account(
-    table: ExportedTable, account: account_pb2.Account, hashes: Mapping[str, str]
+    table: ExportedTable,
+    account: account_pb2.Account,
+    hashes: Mapping[str, str],
+    groups: Sequence[str],
 ) -> None:
     name = account.account_id
     if not (_WRITABLE_USER_NAME.fullmatch(name) and name.isprintable()):
@@ -64,7 +75,21 @@ def _add_account(
             table.notices.append(ExportRemark(name, "the account has no primary password"))
     except ValueError as error:
         table.omitted.append(ExportRemark(name, f"the password is left out: {error}"))
-    # A limit of 0 is written too, because Dovecot would otherwise apply its default quota.
+    # A missing limit is written too, because Dovecot would otherwise apply its default quota.
+    # Dovecot 2.3 reads only the first of these fields, and Dovecot 2.4 only the other two.
     quota = account.quota
-    extra = f"userdb_quota_rule=*:bytes={quota.max_bytes}:messages={quota.max_messages}"
-    table.lines.append(f"{name}:{password}::::::{extra}{' nologin' if account.disabled else ''}")
+    storage_size = f"{quota.max_bytes}B" if quota.max_bytes else "unlimited"
+    has_count = 0 < quota.max_messages < _MESSAGE_COUNT_END
+    fields = [
+        f"userdb_quota_rule=*:bytes={quota.max_bytes}:messages={quota.max_messages}",
+        f"userdb_quota_storage_size={storage_size}",
+        f"userdb_quota_message_count={quota.max_messages if has_count else 'unlimited'}",
+    ]
+    if writable := list(filter(_WRITABLE_GROUP_NAME.fullmatch, groups)):
+        fields.append(f"userdb_acl_groups={','.join(writable)}")
+    for group in sorted(set(groups) - set(writable)):
+        why = f"a passwd-file cannot hold the name of the user's group {group!r}"
+        table.notices.append(ExportRemark(name, why))
+    if account.disabled:
+        fields.append("nologin")
+    table.lines.append(f"{name}:{password}::::::{' '.join(fields)}")

@@ -142,6 +142,7 @@ class AccountImport:
             self._add_notice(entry, f"imported as disabled{suffix}, because {entry.locked}")
         elif entry.locked:
             self._add_notice(entry, f"imported without a password, because {entry.locked}")
+        self._report.notices += [LineRemark(entry.line, entry.user, e) for e in entry.notices]
         if account != entry.user:
             self._add_notice(entry, f"imported in lower case as {account}")
 

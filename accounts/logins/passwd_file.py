@@ -9,10 +9,12 @@ from __future__ import annotations
 import codecs
 import ipaddress
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from mailraft.common.sizes import find_ambiguity, parse_size
 from mailraft.wire import limits
 
 _EXTRA_FIELDS_INDEX: Final = 7
@@ -20,10 +22,19 @@ _USER = re.compile(r"[^\s{}$|]+")
 _NO_PASSWORD = re.compile(r"(?i)(\{[\w-]*CRYPT\})?([!*]|$)")
 _QUOTA_RULE = re.compile(r"quota\d*_rule\d*")
 _QUOTA_LIMIT = re.compile(r"(?i)(storage|bytes|messages)=([0-9]{1,19})(?:([kmgt])(?:i?b)?|(b))?")
+# Dovecot 2.4 has these settings instead of rules, optionally below the name of a quota root.
+_QUOTA_SETTING = re.compile(
+    r"(?:quota_|quota/([^/]+)/(?:quota_)?)(storage_size|message_count)(?::default)?"
+)
+_DETACHED_PART = re.compile(r"(?i)quota\S*\d\s+(?:[kmgt]?i?b(?:ytes?)?|[kmgt]i?|\d\S*)(?![^\s:])")
+_FIELD_NAME = re.compile(r"\+?[A-Za-z][\w/:.+-]{0,80}")
+_LOCKS: Final = frozenset({"nologin", "fail"})
+_NETWORK_FIELDS: Final = frozenset({"allow_nets", "allow_real_nets"})
 # These fields restrict or redirect a login. Ignoring one could admit somebody whom Dovecot rejects.
 _UNSUPPORTED: Final = frozenset(
     {"nopassword", "noauthenticate", "delay_until", "proxy", "proxy_maybe", "host"}
-    | {"user", "username", "domain", "login_user"}
+    | {"user", "username", "domain", "login_user", "password", "password_noscheme"}
+    | {"check_client_fp", "check_client_cert_fp", "check_client_pubkey_fp"}
 )
 _ALL_NETWORKS: Final = frozenset(map(ipaddress.ip_network, ("0.0.0.0/0", "::/0")))
 
@@ -46,17 +57,22 @@ class PasswdEntry:
     max_messages: int | None = None
     # Why the line cannot be imported.
     error: str = ""
+    # What the line contains that the import does not apply.
+    notices: list[str] = field(default_factory=list)
 
 
 def parse(content: bytes) -> Iterator[PasswdEntry]:
     """Yield the entries of a file in order, including invalid and duplicate ones."""
-    for number, raw in enumerate(content.removeprefix(codecs.BOM_UTF8).split(b"\n"), 1):
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        with suppress(UnicodeDecodeError):  # Otherwise, each line is rejected.
+            content = content.decode("utf-16").encode()
+    for number, raw in enumerate(content.removeprefix(codecs.BOM_UTF8).splitlines(), 1):
         if not raw.strip() or raw.lstrip().startswith(b"#"):
             continue
         entry = PasswdEntry(number)
         try:
             # Dovecot reads bytes, so comments and unused fields may be in any encoding.
-            _parse_line(raw.removesuffix(b"\r").decode("utf-8", "surrogateescape"), entry)
+            _parse_line(raw.decode("utf-8", "surrogateescape"), entry)
         except ValueError as error:
             entry.error = str(error)
         yield entry
@@ -68,6 +84,11 @@ def _parse_line(line: str, entry: PasswdEntry) -> None:
     elif ":" in line:
         fields = line.split(":", _EXTRA_FIELDS_INDEX)
         user, password, extra = fields[0], fields[1], "".join(fields[_EXTRA_FIELDS_INDEX:])
+        misplaced = ":".join(fields[2:_EXTRA_FIELDS_INDEX])
+        if re.search(r"(?:^|[: ])(?:userdb_|quota\w*=|allow_nets=|nologin\b)", misplaced):
+            entry.notices.append(
+                "an extra field before the seventh colon is ignored, as in Dovecot"
+            )
     else:
         raise ValueError("the line is neither USER:PASSWORD nor USER|PASSWORD")
     if not _USER.fullmatch(user) or not user.isprintable():
@@ -78,21 +99,40 @@ def _parse_line(line: str, entry: PasswdEntry) -> None:
     if re.search("[\udc80-\udcff]", password):
         raise ValueError("the password field is not valid UTF-8")
     entry.password = password
-    options = {key: value for key, _, value in (each.partition("=") for each in extra.split())}
-    _apply_login_rules(options, entry)
+    pairs = [each.partition("=")[::2] for each in extra.split()]
+    options = dict(pairs)
+    _apply_login_rules(pairs, entry)
+    if _DETACHED_PART.search(extra):
+        raise ValueError("a blank ends an extra field, so write the quota without one, as in 5G")
     _apply_quota_rules(options, entry)
+    _apply_quota_settings(options, entry)
+    _report_unused_fields(options, entry)
 
 
-def _apply_login_rules(options: Mapping[str, str], entry: PasswdEntry) -> None:
+def _report_unused_fields(options: Mapping[str, str], entry: PasswdEntry) -> None:
+    unused = []
+    for key, value in options.items():
+        name = key.removeprefix("userdb_")
+        is_quota = _QUOTA_RULE.fullmatch(name) or _QUOTA_SETTING.fullmatch(name)
+        if name == "acl_groups":
+            entry.notices.append(f"{key} is ignored; add the user with `mailraft group add`")
+        elif not is_quota and key.partition(":")[0] not in _LOCKS | _NETWORK_FIELDS:
+            # A bare word may be the rest of a password that contains the separator.
+            is_name = _FIELD_NAME.fullmatch(key) and (value or name != key)
+            unused.append(key if is_name else "a word that is not NAME=VALUE")
+    if unused:
+        entry.notices.append(f"ignored extra fields: {', '.join(dict.fromkeys(unused))}")
+
+
+def _apply_login_rules(pairs: Sequence[tuple[str, str]], entry: PasswdEntry) -> None:
     # A key can be conditional, as in `nologin:protected` or `nologin:protocol=imap`.
-    keys = {key.partition(":")[0]: value for key, value in options.items()}
+    fields = [(key.partition(":")[0], value) for key, value in pairs]
+    keys = {key for key, _ in fields}
     # Dovecot checks only whether these two fields are present, so `nologin=n` also locks the user.
-    locks = sorted(keys.keys() & {"nologin", "fail"})
-    unsupported = sorted(keys.keys() & _UNSUPPORTED)
+    locks = sorted(keys & _LOCKS)
+    unsupported = sorted(keys & _UNSUPPORTED)
     restrictions = [
-        key
-        for key in ("allow_nets", "allow_real_nets")
-        if key in keys and not _allows_all_networks(keys[key])
+        key for key, value in fields if key in _NETWORK_FIELDS and not _allows_all_networks(value)
     ]
     if unsupported and not locks:
         raise ValueError(f"the extra field {unsupported[0]} is not supported")
@@ -148,3 +188,39 @@ def _apply_quota_limit(rule: str, entry: PasswdEntry) -> None:
         entry.max_messages = amount
     else:
         entry.max_bytes = amount
+
+
+def _apply_quota_settings(options: Mapping[str, str], entry: PasswdEntry) -> None:
+    """Apply the limits of Dovecot 2.4, which take precedence over the rules that it ignores."""
+    roots = set()
+    for key, value in options.items():
+        if (match := _QUOTA_SETTING.fullmatch(key.removeprefix("userdb_"))) is None:
+            continue
+        roots.add(match[1])
+        if len(roots) > 1:
+            raise ValueError("a limit for a second quota root is not supported")
+        amount = _parse_quota_setting(match[2], value)
+        if match[2] == "storage_size":
+            previous = entry.max_bytes
+            entry.max_bytes = amount
+        else:
+            previous = entry.max_messages
+            entry.max_messages = amount
+        if previous not in (None, amount):
+            entry.notices.append(f"quota_{match[2]} is used instead of the different quota_rule")
+
+
+def _parse_quota_setting(name: str, value: str) -> int:
+    if value.lower() == "unlimited":
+        return 0
+    if name == "message_count" and not value.isdecimal():
+        raise ValueError("quota_message_count must be a number or unlimited")
+    try:
+        amount = parse_size(value)
+    except ValueError as error:
+        raise ValueError(f"quota_{name}: {error}") from None
+    if ambiguity := find_ambiguity(value):
+        raise ValueError(f"quota_{name}: {ambiguity}")
+    if amount >= 2**63:
+        raise ValueError(f"quota_{name} is too large")
+    return amount

@@ -162,6 +162,16 @@ def test_import_rejects_bad_lines_without_printing_hashes(admin: Admin) -> None:
         ("userdb_quota_rule=*:bytes=512 userdb_quota_rule2=*:messages=0", (512, 0)),
         ("quota_rule=*:storage=2MiB", (2 << 20, None)),
         ("allow_nets=local,0.0.0.0/0,::/0", (None, None)),
+        ("userdb_quota_storage_size=5G userdb_quota_message_count=9", (5 << 30, 9)),
+        ("userdb_quota_storage_size=unlimited quota_rule=*:bytes=1", (0, None)),
+        ("userdb_quota/user/storage_size=512", (512, None)),
+        ("userdb_quota/a/storage_size=1G userdb_quota/b/storage_size=9G", "second quota root"),
+        ("userdb_quota_storage_size=1,5G", "decimal point"),
+        ("userdb_quota_storage_size=5 G", "a blank ends"),
+        ("userdb_quota_rule=*:storage=5 GB:messages=9", "a blank ends"),
+        ("userdb_quota_message_count=10 000", "a blank ends"),
+        ("allow_nets=192.0.2.0/24 allow_nets=0.0.0.0/0,::/0", "limited to networks"),
+        ("check_client_fp=ab", "not supported"),
         ("userdb_quota_rule=*:storage=10%", "quota rule must be"),
         ("userdb_quota_rule2=Trash:storage=+1G", "single mailbox"),
         ("userdb_quota2_rule=*:storage=1G", "second quota root"),
@@ -416,3 +426,14 @@ def test_repeated_import_into_other_accounts(admin: Admin) -> None:
         admin.client.set_password(name, passwords.hash_password("other"))
     admin.import_(f"{lines}eve:{HASH}")
     assert [name for name in ("ann", "bob", "eve") if admin.can_log_in(name)] == ["ann", "eve"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_no_line_or_field_is_dropped_silently(encoding: str) -> None:
+    """CR ends a line, and unused fields are named unless they may be a part of a password."""
+    text = f"ann:{HASH}::::::userdb_mail_path=/a\rbob|{{PLAIN}}top|secret\rcy:{HASH}:::nologin\r"
+    assert [each.notices for each in passwd_file.parse(text.encode(encoding))] == [
+        ["ignored extra fields: userdb_mail_path"],
+        ["ignored extra fields: a word that is not NAME=VALUE"],
+        ["an extra field before the seventh colon is ignored, as in Dovecot"],
+    ]

@@ -192,7 +192,10 @@ def test_accounts_survive_a_round_trip(admin: Admin) -> None:
     assert report["notices"][0]["why"].endswith("left out: phone")
     exported = admin.file.read_text()
     alice, bob, _ = exported.splitlines()
-    assert alice == f"alice:{HASH}::::::userdb_quota_rule=*:bytes=5368709120:messages=1000"
+    assert alice == (
+        f"alice:{HASH}::::::userdb_quota_rule=*:bytes=5368709120:messages=1000 "
+        "userdb_quota_storage_size=5368709120B userdb_quota_message_count=1000"
+    )
     assert bob.endswith(" nologin")
 
     for name in ("alice", "bob", "carol", "a:b"):
