@@ -31,9 +31,19 @@ class IdentifierKind(enum.IntEnum):
 
     ANYONE = enum.auto()
     GROUP = enum.auto()
+    OWNER = enum.auto()  # Such an entry is kept only if it restricts the owner.
     USER = enum.auto()
     GROUP_OVERRIDE = enum.auto()
     INVALID = enum.auto()  # The name says what could not be read.
+
+
+class AclOrigin(enum.IntEnum):
+    """Where an entry is defined. In Dovecot, a global entry replaces those of the folder."""
+
+    FOLDER = enum.auto()
+    GLOBAL = enum.auto()
+    # The pattern of this global entry may not match the name under which a grantee sees the folder.
+    UNCONFIRMED = enum.auto()
 
 
 _FILE_PREFIXES: Final = {
@@ -56,6 +66,19 @@ class ForeignAclEntry(NamedTuple):
     name: str
     rights: str = ""
     is_negative: bool = False
+    origin: AclOrigin = AclOrigin.FOLDER
+
+    @property
+    def is_global(self) -> bool:
+        """Whether the entry is from the global ACL file."""
+        return self.origin is not AclOrigin.FOLDER
+
+    @property
+    def withholds_rights(self) -> bool:
+        """Whether the entry leaves its user with less than all rights."""
+        if self.is_negative:
+            return bool(self.rights)
+        return not set(self.rights) >= set(_NAMED_RIGHTS.values()) - {"p"}
 
     @property
     def identifier(self) -> str:
@@ -77,7 +100,7 @@ def build_unreadable_acl(reason: str) -> tuple[ForeignAclEntry, ...]:
 
 
 def parse_acl_file(lines: Iterable[str]) -> tuple[ForeignAclEntry, ...]:
-    """Return the entries of a dovecot-acl file, without those of the owner."""
+    """Return the entries of a dovecot-acl file."""
     entries: list[ForeignAclEntry] = []
     for number, line in enumerate(map(str.strip, lines), 1):
         if not line or line.startswith("#"):
@@ -88,20 +111,33 @@ def parse_acl_file(lines: Iterable[str]) -> tuple[ForeignAclEntry, ...]:
             return build_unreadable_acl(f"line {number} of {ACL_FILE_NAME}")
         named = (_NAMED_RIGHTS.get(each, "?") for each in re.findall(r"[^\s,]+", match[4] or ""))
         identifier = match[2] or re.sub(r"\\(.)", r"\1", match[1])
-        entries += _parse_entry(identifier, (match[3] or "") + "".join(named), _FILE_PREFIXES)
+        rights = (match[3] or "") + "".join(named)
+        if set(rights) - set(_NAMED_RIGHTS.values()):  # Dovecot rejects such a file as a whole.
+            return build_unreadable_acl(f"a right in line {number} of {ACL_FILE_NAME}")
+        entries += _parse_entry(identifier, rights, _FILE_PREFIXES)
     return tuple(entries)
 
 
-def parse_imap_acl(pairs: Iterable[tuple[str, str]]) -> tuple[ForeignAclEntry, ...]:
-    """Return the entries for the identifiers and rights of an ACL response."""
+def parse_imap_acl(
+    pairs: Iterable[tuple[str, str]], owner: str = ""
+) -> tuple[ForeignAclEntry, ...]:
+    """Return the entries for the identifiers and rights of an ACL response.
+
+    The restrictions of the owner are included if the owner's login name is given.
+    """
     entries: list[ForeignAclEntry] = []
     for identifier, rights in pairs:
         # A current server adds these virtual rights to the real ones (RFC 4314 section 2.1.1).
         virtual = {"c": "", "d": ""} if set(rights) & set("kxte") else {"c": "k", "d": "te"}
         letters = "".join(virtual.get(each, each) for each in rights)
-        # Dovecot marks the entries of its global file with a number sign.
-        entries += _parse_entry(re.sub(r"^(-?)#", r"\1", identifier), letters, _IMAP_PREFIXES)
-    return tuple(entries)
+        # Dovecot marks the global entries that match the owner's name for the folder.
+        is_global = identifier.startswith(("#", "-#"))
+        origin = AclOrigin.UNCONFIRMED if is_global else AclOrigin.FOLDER
+        name = re.sub(r"^(-?)#", r"\1", identifier)
+        if owner and name in (owner, owner.lower()):
+            name = "owner"
+        entries += [e._replace(origin=origin) for e in _parse_entry(name, letters, _IMAP_PREFIXES)]
+    return tuple(each for each in entries if owner or each.kind is not IdentifierKind.OWNER)
 
 
 def _parse_entry(
@@ -109,7 +145,8 @@ def _parse_entry(
 ) -> list[ForeignAclEntry]:
     name, is_negative = identifier.removeprefix("-"), identifier.startswith("-")
     if name == "owner":
-        return []
+        entry = ForeignAclEntry(IdentifierKind.OWNER, name, rights, is_negative)
+        return [entry] if entry.withholds_rights else []
     if name in ("anyone", "authenticated"):
         return [ForeignAclEntry(IdentifierKind.ANYONE, name, rights, is_negative)]
     for prefix, kind in prefixes.items():

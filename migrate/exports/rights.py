@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
+from mailraft.accounts.renaming.intents import get_domain
 from mailraft.accounts.shares import names
+from mailraft.accounts.shares.exported_groups import format_domain_group, has_several_domains
 from mailraft.accounts.shares.grantees import filter_current
 from mailraft.accounts.shares.groups import list_members
 from mailraft.client import AsyncClient, Consistency
@@ -43,21 +45,36 @@ async def export_rights(
     for each in grants:
         if each.rights and not has_control_characters(each.grantee.name):
             by_mailbox[each.mailbox_id].append(each)
+    is_public = any(each.grantee.kind == common_pb2.GRANTEE_KIND_ANYONE for each in grants)
+    domain_group = ""
+    if is_public and await has_several_domains(client):
+        domain_group = format_domain_group(account.account_id)
     if not target.dry_run:
-        target.write_acl_files(lambda key: _format(by_mailbox[""] + by_mailbox[key], members))
+        target.write_acl_files(
+            lambda key: _format(
+                by_mailbox[""] + by_mailbox[key], members, account.account_id, domain_group
+            )
+        )
     notes = [
         *_describe("send-as is not exported for", [each for each in grants if each.send_as]),
         *_describe(
             "rights in the whole account cover only its present mailboxes for", by_mailbox[""]
         ),
-        *_describe("the members of these groups are not exported", of_groups),
+        *_describe("`mailraft account export` writes the members of", of_groups),
     ]
-    if any(each.grantee.kind == common_pb2.GRANTEE_KIND_ANYONE for each in grants):
+    if domain_group:
+        notes.append(
+            f"the rights of anyone go to the group {domain_group}, whose members "
+            "`mailraft account export` writes"
+        )
+    elif is_public:
         notes.append("Dovecot gives the rights of anyone to the users of all its domains")
     return notes
 
 
-def _format(grants: Sequence[Grant], members: Mapping[str, set[str]]) -> str:
+def _format(
+    grants: Sequence[Grant], members: Mapping[str, set[str]], owner_id: str, domain_group: str
+) -> str:
     masks: defaultdict[tuple[IdentifierKind, str], int] = defaultdict(int)
     for each in grants:
         name = each.grantee.name or names.ANYONE
@@ -65,11 +82,18 @@ def _format(grants: Sequence[Grant], members: Mapping[str, set[str]]) -> str:
     lines = []
     for (kind, name), own in sorted(masks.items()):
         # Dovecot applies only the most specific entry, so that must include the wider ones.
-        mask = own | masks.get((IdentifierKind.ANYONE, names.ANYONE), 0)
+        # It unites the rights of groups itself, and their members may be in other domains.
+        mask = own
+        is_neighbour = kind is IdentifierKind.USER and get_domain(name) == get_domain(owner_id)
+        if is_neighbour or not domain_group:
+            mask |= masks.get((IdentifierKind.ANYONE, names.ANYONE), 0)
         for group, users in members.items():
             if kind is IdentifierKind.USER and name in users:
                 mask |= masks.get((IdentifierKind.GROUP, group), 0)
-        lines.append(ForeignAclEntry(kind, name, format_letters(mask)).to_line())
+        entry = ForeignAclEntry(kind, name, format_letters(mask))
+        if kind is IdentifierKind.ANYONE and domain_group:
+            entry = entry._replace(kind=IdentifierKind.GROUP, name=domain_group)
+        lines.append(entry.to_line())
     return "".join(lines)
 
 

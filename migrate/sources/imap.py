@@ -118,6 +118,8 @@ class ImapSource:
         self.name = f"{user}@{host}" + ("" if port in PORTS.values() else f"-{port}")
         self._host, self._port, self._tls = host, port, tls
         self._user, self._secret = user, secret
+        # The asterisk is Dovecot's customary auth_master_user_separator.
+        self.owner, _, self.master_user = user.partition("*")
         self._client: IMAPClient | None = None
         self._selected, self._status = b"", dict[bytes, Any]()
         self._uid_validities: dict[bytes, int] = {}
@@ -203,7 +205,7 @@ class ImapSource:
             pairs = self._run_command(b"", partial(imap_responses.get_acl, name=name))
         except IMAPClientError as error:
             return build_unreadable_acl(f"the access control list ({error})")
-        return parse_imap_acl(each for each in pairs if each[0] != self._user)
+        return parse_imap_acl(pairs, self.owner)
 
     def _iter_batch(
         self, name: bytes, folder: SourceFolder, uids: Sequence[int]

@@ -21,14 +21,15 @@ from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.errors import ClusterError
 from mailraft.common.progress import show_progress
 from mailraft.migrate.files import MboxDialect
+from mailraft.migrate.global_acl import GlobalAcl
 from mailraft.migrate.imports.account import ImportAccount
 from mailraft.migrate.imports.documents import find_document_file
 from mailraft.migrate.imports.dry_run import DryRunClient
 from mailraft.migrate.imports.importer import Importer
 from mailraft.migrate.imports.report import ImportReport
-from mailraft.migrate.imports.rights import RightsImport
+from mailraft.migrate.imports.rights import RightsImport, SourceAclSettings
 from mailraft.migrate.imports.state import ImportState, UidlOptions, choose_state_path
-from mailraft.migrate.sources.imap import open_server
+from mailraft.migrate.sources.imap import ImapSource, open_server
 from mailraft.migrate.sources.reading import FileSource, check_source_exists
 from mailraft.migrate.sources.sieve_scripts import find_scripts, read_scripts
 from mailraft.wire import errors
@@ -51,6 +52,7 @@ class ImportOptions:
     no_sieve: bool
     uidl_options: UidlOptions | None
     sharing: SharingPolicy | None = None  # Without a policy, no access rights are imported.
+    global_acl: GlobalAcl | None = None
 
 
 async def import_account(
@@ -121,7 +123,8 @@ async def import_account(
                 if importer.report.imported:
                     importer.report.notes += describe_exposure(await writer.get_account(account))
                 target = ImportAccount(client, account, import_state, importer.report)
-                await _import_rights(target, importer, options)
+                settings = _build_acl_settings(account, path, server, options.global_acl)
+                await _import_rights(target, importer, settings, options)
             except (errors.MailraftError, ClusterError, asyncio.CancelledError):
                 if importer.report.found or importer.report.scripts or importer.report.skipped:
                     on_interruption(importer.report)
@@ -129,9 +132,23 @@ async def import_account(
     return importer.report
 
 
-async def _import_rights(target: ImportAccount, importer: Importer, options: ImportOptions) -> None:
+def _build_acl_settings(
+    account: str, path: Path, server: ImapSource | None, global_acl: GlobalAcl | None
+) -> SourceAclSettings:
+    if server is not None:
+        has_domains = "@" in server.owner
+        return SourceAclSettings(server.owner, server.master_user, has_domains, global_acl)
+    domain = account.partition("@")[2]
+    is_in_path = bool(domain) and not {domain, account}.isdisjoint(path.absolute().parts)
+    return SourceAclSettings(account, has_domains=is_in_path, global_acl=global_acl)
+
+
+async def _import_rights(
+    target: ImportAccount, importer: Importer, settings: SourceAclSettings, options: ImportOptions
+) -> None:
     if options.sharing is not None:
-        await RightsImport(target, options.sharing, dry_run=options.dry_run).run(importer.targets)
+        rights = RightsImport(target, options.sharing, settings, dry_run=options.dry_run)
+        await rights.run(importer.targets)
         return
     for each in importer.targets:
         if each.folder.acl:

@@ -115,6 +115,22 @@ async def import_(
             help="Share the folders as the dovecot-acl files or the IMAP server of the source do.",
         ),
     ] = False,
+    global_acl: Annotated[
+        Path | None,
+        typer.Option(
+            "--global-acl",
+            metavar="FILE",
+            help="Dovecot's global ACL file, which --keep-rights then applies too.",
+        ),
+    ] = None,
+    shared_prefix: Annotated[
+        str,
+        typer.Option(
+            "--shared-prefix",
+            metavar="PREFIX",
+            help="The prefix of Dovecot's shared namespace, such as Shared/%u/, for --global-acl.",
+        ),
+    ] = "",
     across_domains: AcrossDomainsOption = False,
     domains: LocalDomainsOption = None,
     dry_run: DryRunOption = False,
@@ -136,7 +152,10 @@ async def import_(
     """
     from mailraft.cluster.cli.mail.import_account import ImportOptions, import_account
     from mailraft.cluster.cli.mail.import_many import import_accounts
+    from mailraft.migrate.global_acl import GlobalAcl
 
+    if (global_acl or shared_prefix) and not (global_acl and shared_prefix and keep_rights):
+        raise SettingsError("--global-acl and --shared-prefix need each other, and --keep-rights")
     if (keep_uids or keep_rights) and mailbox:
         option = "--keep-uids" if keep_uids else "--keep-rights"
         raise SettingsError(f"{option} needs a separate mailbox for each folder", "omit --mailbox")
@@ -158,6 +177,7 @@ async def import_(
         password_file=password_file,
         token_file=token_file,
         no_sieve=no_sieve,
+        global_acl=GlobalAcl(global_acl, shared_prefix) if global_acl else None,
         uidl_options=build_uidl_options(pop3_uidl_format, pop3_reuse_xuidl),
         sharing=await load_policy(session, domains, across_domains=across_domains)
         if keep_rights
