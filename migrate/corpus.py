@@ -17,6 +17,7 @@ from typing import IO
 import zstandard
 
 from mailraft.common.errors import CorpusError
+from mailraft.common.file_status import exists, is_directory, is_file, is_symlink, list_matching
 from mailraft.migrate.files import MboxDialect
 from mailraft.migrate.sources import mbox
 from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
@@ -65,20 +66,20 @@ def default_path() -> Path:
 
 
 def _choose_reader(path: Path) -> tuple[str, CorpusReader]:
-    if not path.exists():
+    if not exists(path):
         raise CorpusError(f"there is no corpus at {path}", "specify a directory or an mbox file")
-    if path.is_file():
+    if is_file(path):
         if path.name.endswith(ARCHIVE_SUFFIX):
             return "compressed corpus", _read_archive
         with path.open("rb") as file:
             if mbox.is_mbox(file.read(mbox.CONTEXT_BYTES)):
                 return "mbox file", _read_mbox
         raise CorpusError(f"{path} is neither a {ARCHIVE_SUFFIX} archive nor an mbox file")
-    if any(path.glob(f"*{ARCHIVE_SUFFIX}")):
+    if list_matching(path, f"*{ARCHIVE_SUFFIX}"):
         return "compressed corpus", _read_archives
-    if (path / "cur").is_dir() and (path / "new").is_dir():
+    if is_directory(path / "cur") and is_directory(path / "new"):
         return "Maildir", _read_maildir
-    if next(path.rglob(f"*{MESSAGE_SUFFIX}"), None) is not None:
+    if any(each.name.endswith(MESSAGE_SUFFIX) for each in _walk(path)):
         return "directory of .eml files", _read_tree
     raise CorpusError(
         f"there is no mail in {path}",
@@ -87,7 +88,7 @@ def _choose_reader(path: Path) -> tuple[str, CorpusReader]:
 
 
 def _read_archives(directory: Path, max_bytes: int) -> Iterator[CorpusMessage]:
-    for path in sorted(directory.glob(f"*{ARCHIVE_SUFFIX}")):
+    for path in list_matching(directory, f"*{ARCHIVE_SUFFIX}"):
         _check_link(directory, path)
         yield from _read_archive(path, max_bytes)
 
@@ -141,19 +142,29 @@ def _read_archive(path: Path, max_bytes: int) -> Iterator[CorpusMessage]:
 
 
 def _read_tree(directory: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
-    yield from _read_files(directory, directory.rglob(f"*{MESSAGE_SUFFIX}"))
+    yield from _read_files(
+        directory, (each for each in _walk(directory) if each.name.endswith(MESSAGE_SUFFIX))
+    )
 
 
 def _read_maildir(directory: Path, _max_bytes: int) -> Iterator[CorpusMessage]:
     """Yield the messages in new and cur of a Maildir and of its Maildir++ subfolders."""
     yield from _read_files(
-        directory, (path for state in ("new", "cur") for path in directory.rglob(f"{state}/*"))
+        directory, (each for each in _walk(directory) if each.parent.name in ("new", "cur"))
     )
+
+
+def _walk(directory: Path) -> Iterator[Path]:
+    """Yield all paths below a directory. Unlike `Path.rglob`, this raises for an unreadable one."""
+    for each in directory.iterdir():
+        yield each
+        if not is_symlink(each) and is_directory(each):
+            yield from _walk(each)
 
 
 def _read_files(directory: Path, paths: Iterator[Path]) -> Iterator[CorpusMessage]:
     for path in sorted(paths):
-        if path.is_file():
+        if is_file(path):
             _check_link(directory, path)
             yield CorpusMessage(path.relative_to(directory).as_posix(), path.read_bytes())
 

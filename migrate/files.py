@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from mailraft.common import private_files
+from mailraft.common.file_status import is_file
 from mailraft.migrate import folders, header, marks
 
 INDEX_NAME = "index.jsonl"
@@ -310,7 +311,7 @@ def set_time(path: Path, time_ms: int) -> None:
 
 def read_entries(path: Path, problems: list[str]) -> Iterator[IndexEntry]:
     """Yield the entries of an index file if it exists, and report invalid lines in `problems`."""
-    if path.is_file():
+    if is_file(path):
         with path.open(encoding="utf-8", errors="replace") as file:
             for number, line in enumerate(file, start=1):
                 try:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from mailraft.common import private_files
 from mailraft.common.errors import SettingsError
+from mailraft.common.file_status import is_file
 from mailraft.v1.account_pb2 import Account
 
 
@@ -22,7 +23,7 @@ class PasswordImportState:
 
     def __init__(self, source: Path, users: Iterable[str]) -> None:
         """Read the state of a passwd-file with these users, or raise SettingsError."""
-        self._is_regular_file = source.is_file()
+        self._is_regular_file = is_file(source)
         self.path = Path(f"{source.resolve()}.import.json")
         self._salt = secrets.token_bytes(16)
         self._digests: dict[str, str] = {}

@@ -10,6 +10,7 @@ from mailraft.accounts.documents import is_portable, is_queued_mail
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.scripts import out_of_office
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
+from mailraft.common.file_status import is_file, is_symlink
 from mailraft.migrate.document_files import (
     SCRIPT_SUFFIX,
     DocumentEntry,
@@ -116,7 +117,7 @@ class DocumentExporter:
             self._reply_script.unlink(missing_ok=True)
 
     def _list_exported_scripts(self) -> set[str]:
-        if not self._listing.is_file():
+        if not is_file(self._listing):
             return set()
         names = (
             each.name.removeprefix(SCRIPTS_PREFIX)
@@ -133,7 +134,7 @@ class DocumentExporter:
             return False
         path = self._scripts / (name + SCRIPT_SUFFIX)
         # Dovecot compiles a script again whenever its modification time changes.
-        if not self._dry_run and (not path.is_file() or path.read_bytes() != source):
+        if not self._dry_run and (not is_file(path) or path.read_bytes() != source):
             write_file(path, source, self._temporary)
         return True
 
@@ -141,7 +142,7 @@ class DocumentExporter:
         if active:
             self._temporary.symlink_to(f"{self._layout.scripts}/{active}{SCRIPT_SUFFIX}")
             self._temporary.replace(self._link)
-        elif self._link.is_symlink():
+        elif is_symlink(self._link):
             self._link.unlink()
 
 

@@ -10,6 +10,7 @@ from itertools import groupby
 from pathlib import Path
 
 from mailraft.common import private_files
+from mailraft.common.file_status import is_directory, is_file, list_matching
 from mailraft.migrate import files as mailfiles
 from mailraft.migrate.acl_files import ACL_FILE_NAME
 from mailraft.migrate.corpus import MESSAGE_SUFFIX
@@ -42,7 +43,7 @@ class EmlTarget(ExportTarget):
 
     def _is_present(self, entry: IndexEntry) -> bool:
         path = self.directory / entry.file
-        return path.is_file() and path.stat().st_size == entry.size_bytes
+        return is_file(path) and path.stat().st_size == entry.size_bytes
 
     def _update(
         self,
@@ -78,7 +79,7 @@ class EmlTarget(ExportTarget):
         return f"{entry.uid:010d}-{entry.message_id}.tmp"
 
     def _remove(self, path: Path) -> None:
-        if path.is_dir() and not any(path.iterdir()):
+        if is_directory(path) and not any(path.iterdir()):
             path.rmdir()
 
 
@@ -97,8 +98,8 @@ class MaildirTarget(EmlTarget):
         files = (
             path.relative_to(self.directory).as_posix()
             for state in maildir.STATES
-            for directory in (self.directory, *self.directory.glob(".*"))
-            for path in (directory / state).glob("*")
+            for directory in (self.directory, *list_matching(self.directory, ".*"))
+            for path in list_matching(directory / state, "*")
         )
         self._current_files = {maildir.strip_volatile_path(file): file for file in files}
         return [replace(each, file=self._find_current_file(each.file)) for each in entries]
@@ -173,7 +174,7 @@ class MaildirTarget(EmlTarget):
         return entries
 
     def _remove(self, path: Path) -> None:
-        if not any(any((path / state).glob("*")) for state in maildir.STATES):
+        if not any(list_matching(path / state, "*") for state in maildir.STATES):
             shutil.rmtree(path, ignore_errors=True)
 
     def write_acl_files(self, format_acl: Callable[[str], str]) -> None:
@@ -212,7 +213,7 @@ class MaildirTarget(EmlTarget):
                 f"the POP3 UIDLs of {count} messages contain a space, so they are only in the index"
             )
         directories = [self._build_mailbox_path(each) for each in subscribed]
-        existing = [each for each in directories if (self.directory / each / "cur").is_dir()]
+        existing = [each for each in directories if is_directory(self.directory / each / "cur")]
         names = "".join(f"{each.removeprefix('.') or 'INBOX'}\n" for each in existing)
         mailfiles.write_file(
             self.directory / "subscriptions", names.encode(), self.directory / "tmp/subscriptions"

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from mailraft.common import private_files
+from mailraft.common.file_status import is_file
 from mailraft.migrate import files as mailfiles
 from mailraft.migrate.exports.target import ExportTarget
 from mailraft.migrate.files import HIDDEN_INDEX_NAME, MBOX_SUFFIX, IndexEntry
@@ -82,7 +83,7 @@ class MboxTarget(ExportTarget):
         Return None if it is missing or altered.
         """
         path = self.directory / entry.file
-        if not path.is_file():
+        if not is_file(path):
             return None
         with path.open("rb") as file:
             file.seek(start)
@@ -140,7 +141,7 @@ def _is_intact(path: Path, start_offsets: Iterable[int], end_bytes: int) -> bool
 
     This is false after an interrupted export, or if another program changed the file.
     """
-    if not path.is_file() or path.stat().st_size != end_bytes:
+    if not is_file(path) or path.stat().st_size != end_bytes:
         return False
     with path.open("rb", buffering=0) as file:
         return all(

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from mailraft.common import private_files
 from mailraft.common.errors import SettingsError
+from mailraft.common.file_status import exists, is_directory
 from mailraft.common.private_files import check_writable
 from mailraft.migrate.document_files import HIDDEN_LAYOUT
 from mailraft.migrate.files import (
@@ -49,7 +50,7 @@ class ExportTarget(ABC):
         self._messages: list[IndexEntry] = []
         self._mailboxes: list[IndexEntry] = []
         for path in (directory, *directory.parents):
-            if path.exists() and not path.is_dir():
+            if exists(path) and not is_directory(path):
                 raise SettingsError(f"{path} is not a directory", _OTHER_DIRECTORY_HINT)
         self.dry_run = dry_run
         self._lock: int | None = None
@@ -57,7 +58,7 @@ class ExportTarget(ABC):
         self._previous_by_mailbox: dict[str, dict[tuple[int, int], IndexEntry]] = {}
         if dry_run:
             check_writable(directory, create=True)
-            if not directory.exists():
+            if not exists(directory):
                 return
         private_files.make_directory(directory)
         self._lock = os.open(directory, os.O_RDONLY)

@@ -7,7 +7,6 @@ changed there since, and never overwrites a change that was made in the account.
 from __future__ import annotations
 
 import hashlib
-import os
 import time
 from collections.abc import Collection
 from itertools import islice
@@ -18,6 +17,7 @@ from mailraft.accounts.scripts.script_errors import ScriptStoreError
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX, AccountScripts
 from mailraft.accounts.scripts.validation import validate_script
 from mailraft.client import Consistency, MailboxRole, PutDocument, paths
+from mailraft.common.file_status import is_file
 from mailraft.migrate.document_files import (
     LAYOUTS,
     DocumentEntry,
@@ -38,8 +38,7 @@ _SOURCE_PREFIX = "source of "
 def find_document_file(source: Path) -> Path | None:
     """Return the document file of a mailraft export, or None if the source has none."""
     candidates = (source / layout.documents for layout in LAYOUTS)
-    # os.path does not raise for an unreadable directory, which the mail source reports.
-    return next(filter(os.path.isfile, candidates), None)
+    return next(filter(is_file, candidates), None)
 
 
 async def import_documents(

@@ -234,6 +234,7 @@ class _SourceReader:
     def _record_in_report(self, item: SkippedItem | SourceNote) -> None:
         if isinstance(item, SourceNote):
             self._report.notes.append(item.text)
+            self.is_complete &= not item.is_inconclusive
         elif item.lost:
             self.is_complete = False
             self._report.skipped.append(f"{item.name}: {item.reason}")

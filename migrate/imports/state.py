@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 from mailraft.common import private_files
 from mailraft.common.errors import FileError, SettingsError
+from mailraft.common.file_status import exists
 from mailraft.common.private_files import check_writable
 from mailraft.migrate.files import NAME_MAX_CHARS
 from mailraft.migrate.sources import maildir
@@ -121,7 +122,7 @@ class ImportState:
         Raises SettingsError if the file belongs to another import, is invalid or is in use.
         """
         try:
-            if not path.exists():
+            if not exists(path):
                 _create_state_file(path, account, UPLOAD_MAX_BYTES, [])
             elif legacy_entries := _read_legacy_state(path):
                 _create_state_file(
@@ -403,7 +404,7 @@ def choose_state_path(source: Path, account: str) -> Path:
         digest = hashlib.sha256(repr((account,)).encode()).hexdigest()[:16]
         name = f"{name[: NAME_MAX_CHARS - 20].rpartition('%')[0]}~{digest}"
     legacy_path = resolved.parent / f"{resolved.name}.{name}.import.jsonl"
-    return legacy_path if legacy_path.exists() else legacy_path.with_suffix(".db")
+    return legacy_path if exists(legacy_path) else legacy_path.with_suffix(".db")
 
 
 def make_legacy_key(name: str) -> str:

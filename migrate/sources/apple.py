@@ -16,6 +16,7 @@ from email.policy import compat32
 from pathlib import Path, PurePath
 from xml.parsers.expat import ExpatError
 
+from mailraft.common.file_status import is_file, list_matching
 from mailraft.migrate.folders import decode_name
 from mailraft.migrate.sources import saved
 from mailraft.migrate.sources.symlinks import escapes_directory
@@ -92,7 +93,8 @@ def _restore_attachments(raw: bytes, path: Path) -> tuple[bytes, tuple[str, ...]
         if _DETACHED_FIELD not in part:
             continue
         file = next(
-            (each for each in (attachments_directory / number).glob("*") if each.is_file()), None
+            (each for each in list_matching(attachments_directory / number, "*") if is_file(each)),
+            None,
         )
         if file is None or escapes_directory(path.parent.parent, file):
             missing.append(number)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from mailraft.client import MailboxRole
 from mailraft.common.errors import CorpusError
+from mailraft.common.file_status import is_file
 from mailraft.migrate.files import MAILDIR_INFO, IndexEntry, read_entries, restore_original
 from mailraft.migrate.sources import maildir
 from mailraft.migrate.sources.disk_map import DiskMap
@@ -29,7 +30,7 @@ class ExportMetadata:
         """
         self._directory, self._names = find_folder, names
         path = next(
-            (find_folder / name for name in INDEX_NAMES if (find_folder / name).is_file()), None
+            (find_folder / name for name in INDEX_NAMES if is_file(find_folder / name)), None
         )
         self._problems: list[str] = []
         self._mailboxes: dict[str, IndexEntry] = {}  # Keyed by file name.

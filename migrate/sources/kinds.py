@@ -10,6 +10,17 @@ METADATA_FILE = re.compile(
     r"|(?:dovecot|courier).*|subscriptions|index\.jsonl|:list",
     re.IGNORECASE,
 )
+# A folder may also be called ".Work" or "dovecot-users", so an entry whose content is unknown is
+# harmless only under one of these names.
+NEVER_MAIL = re.compile(
+    r".*\.(?:msf|plist|lock|svbin)|maildir(?:folder|size)|\.DS_Store|\.?dovecot\.[\w.-]+"
+    r"|dovecot-(?:acl(?:-list)?|keywords|quota|uidlist|uidvalidity.*)|courierimap\w+"
+)
+# Dovecot creates these files for a user who has no mailbox yet.
+UNUSED_MAILDIR_FILE = re.compile(
+    r"dovecot(?:\.list\.index.*|\.mailbox\.log.*|-acl-list|-quota|-uidvalidity.*)"
+    r"|maildirsize|subscriptions"
+)
 
 _OVER_IMAP = "import it from the server, with imaps://user@host"
 # These signatures identify files that contain mail but must first be converted by another program.

@@ -6,6 +6,7 @@ flag (https://cr.yp.to/proto/maildir.html).
 
 from __future__ import annotations
 
+import errno
 import filecmp
 import os
 import re
@@ -15,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from mailraft.common.file_status import exists, is_directory, is_file, is_symlink, list_matching
 from mailraft.migrate import marks
 from mailraft.migrate.acl_files import (
     ACL_FILE_NAME,
@@ -26,7 +28,7 @@ from mailraft.migrate.folders import INBOX, decode_name
 from mailraft.migrate.sources import saved
 from mailraft.migrate.sources.disk_map import DiskMap
 from mailraft.migrate.sources.source import Pop3Identity
-from mailraft.migrate.sources.symlinks import escapes_directory
+from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory, is_absent
 
 # In this order, a message that moves from new to cur during the listing is seen twice instead of
 # being missed.
@@ -145,12 +147,12 @@ class Maildir:
         return self._states[state] / name
 
     def _read_mtimes(self) -> list[int]:
-        return [each.stat().st_mtime_ns for each in self._states.values() if each.is_dir()]
+        return [each.stat().st_mtime_ns for each in self._states.values() if is_directory(each)]
 
     def _iter_names(self) -> Iterator[tuple[str, str]]:
         """Yield the subdirectory ("new" or "cur") and the name of each message file."""
         for state, directory in self._states.items():
-            if directory.is_dir() and not directory.is_symlink():
+            if is_directory(directory) and not is_symlink(directory):
                 with os.scandir(directory) as entries:
                     for each in entries:
                         if each.is_dir(follow_symlinks=False):
@@ -165,7 +167,7 @@ class Maildir:
         afterwards.
         """
         for _ in range(_LOCK_POLLS):
-            if not (self._path / "dovecot-uidlist.lock").exists():
+            if not exists(self._path / "dovecot-uidlist.lock"):
                 break
             time.sleep(_LOCK_POLL_S)
         return _read_uids(self._path)[1] != self.uid_next
@@ -182,11 +184,11 @@ class Maildir:
         deleted.
         """
         get_path = self.get_path(file)
-        if get_path.exists():
+        if exists(get_path):
             return get_path
-        if (relative_path := self._files.get(file.unique)) and not self._resolve(
-            relative_path
-        ).exists():
+        if (relative_path := self._files.get(file.unique)) and not exists(
+            self._resolve(relative_path)
+        ):
             self._files = self._list_files()  # One new listing covers all renames so far.
             relative_path = self._files.get(file.unique)
         return self._resolve(relative_path) if relative_path else None
@@ -248,7 +250,7 @@ def find_states(entries: list[Path]) -> dict[str, Path]:
     """Select new, cur and tmp from a list of subdirectories. Return {} if it is not a Maildir."""
     states: dict[str, Path] = {}
     for each in sorted(entries):  # Lower-case "new" sorts last and overrides a mailbox "New".
-        if each.name.lower() in (*STATES, "tmp") and each.is_dir() and not each.is_symlink():
+        if each.name.lower() in (*STATES, "tmp") and is_directory(each) and not is_symlink(each):
             states[each.name.lower()] = each
     if len(states) > 1 and "cur" in states:
         return states
@@ -373,14 +375,18 @@ def _read_courier_keywords(path: Path) -> DiskMap:
         name, _, numbers = line.rpartition(":")
         known = [int(each) for each in numbers.split() if each.isdigit() and int(each) < len(names)]
         listed.put(strip_volatile_name(name), " ".join(names[each] for each in known))
-    for file in sorted((path / COURIER_KEYWORDS).glob("[!:]*")):  # .TIME.NAME is older than NAME.
+    for file in list_matching(path / COURIER_KEYWORDS, "[!:]*"):  # .TIME.NAME is older than NAME.
         keywords = map(marks.to_keyword, _read_lines(path, f"{COURIER_KEYWORDS}/{file.name}"))
         listed.put(strip_volatile_name(re.sub(r"^\.\d+\.", "", file.name)), " ".join(keywords))
     return listed
 
 
 def _read_lines(directory: Path, name: str) -> Iterator[str]:
+    """Yield the lines of a metadata file if there is one. Raises OSError if it is unreadable."""
     path = directory / name
-    if path.is_file() and not escapes_directory(directory, path):
-        with saved.open_normalized(path) as file:
-            yield from (line.decode("utf-8", "replace").strip("\ufeff \r\n") for line in file)
+    if is_absent(path) or not is_file(path):  # A mailbox may be called "subscriptions".
+        return
+    if escapes_directory(directory, path):
+        raise OSError(errno.EXDEV, f"{name} {ESCAPES_DIRECTORY}", str(path))
+    with saved.open_normalized(path) as file:
+        yield from (line.decode("utf-8", "replace").strip("\ufeff \r\n") for line in file)

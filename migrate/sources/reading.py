@@ -13,6 +13,7 @@ from pathlib import Path
 from stat import S_ISREG
 
 from mailraft.common.errors import CorpusError
+from mailraft.common.file_status import exists, is_directory, is_file, is_symlink, list_matching
 from mailraft.migrate import folders, header, marks
 from mailraft.migrate.acl_files import ACL_FILE_NAME
 from mailraft.migrate.corpus import ARCHIVE_SUFFIX, MESSAGE_SUFFIX, Corpus
@@ -29,7 +30,12 @@ from mailraft.migrate.sources.source import (
     SourceMessage,
     SourceNote,
 )
-from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
+from mailraft.migrate.sources.symlinks import (
+    DANGLING,
+    ESCAPES_DIRECTORY,
+    escapes_directory,
+    is_absent,
+)
 
 READS_MAX = 3
 OTHERS_MAX = 3  # The number of files to list in the error if none contains mail.
@@ -42,9 +48,9 @@ _COMMON_FIELDS = {b"from", b"to", b"subject", b"date", b"received", b"message-id
 
 
 def check_source_exists(path: Path) -> None:
-    if not path.exists():
+    if is_absent(path):
         raise CorpusError(f"there is no mail at {path}", "specify an existing file or directory")
-    if not (path.is_file() or path.is_dir()):
+    if not (is_file(path) or is_directory(path)):
         raise CorpusError(
             f"{path} is not a regular file or directory", "save the mail to a file first"
         )
@@ -71,20 +77,24 @@ class FileSource:
         """
         check_source_exists(path)
         self._path, self._max_bytes = path, max_bytes
-        self._root = path if path.is_dir() else path.parent
+        self._root = path if is_directory(path) else path.parent
         self._dialect, self._excluded = dialect, excluded
         self._subscribed: set[tuple[str, ...]] = set()  # If it is empty, all are subscribed.
+        self._has_dovecot_files = False
+        self._has_other_files = False
 
     def size_bytes(self) -> int:
-        return self._path.stat().st_size if self._path.is_file() else _measure_directory(self._path)
+        return self._path.stat().st_size if is_file(self._path) else _measure_directory(self._path)
 
     def __iter__(self) -> Iterator[SourceItem]:
         """Yield the folders, messages and skipped items. Raises CorpusError if there is no mail."""
         metadata, below = ExportMetadata(self._root, ()), Path(f"{self._path}.sbd")
-        if self._path.is_dir():
+        if is_directory(self._path):
             self._subscribed = maildir.read_subscriptions(self._path)
             items = self._read_directory(self._path, (), metadata)
-        elif below.is_dir():  # This is a Thunderbird folder with subfolders.
+        elif not is_absent(below) and is_directory(
+            below
+        ):  # This is a Thunderbird folder with subfolders.
             inside = self._read_directory(below, _parse_path_components(below, False), metadata)
             items = chain(self._read_file(self._path, (), metadata), inside)
         else:
@@ -97,7 +107,9 @@ class FileSource:
             else:
                 has_mail = True
             yield each
-        if not has_mail:
+        if not has_mail and self._has_dovecot_files and not self._has_other_files:
+            yield SourceNote("the Maildir has never been used", is_inconclusive=True)
+        elif not has_mail:
             hint = "; ".join(others) or "the directory is empty"
             raise CorpusError(f"there is no mail at {self._path}", hint)
 
@@ -119,7 +131,10 @@ class FileSource:
         self, path: Path, names: tuple[str, ...], metadata: ExportMetadata
     ) -> Iterator[SourceItem]:
         with os.scandir(path) as entries:
-            inside = DiskMap((each.name, "folder" if each.is_dir() else "file") for each in entries)
+            inside = DiskMap(
+                (each.name, "folder" if each.is_dir(follow_symlinks=False) else "file")
+                for each in entries
+            )
         is_export = any(map(inside.get, exported.INDEX_NAMES))
         if is_export:
             metadata = metadata if path == self._root else ExportMetadata(path, names)
@@ -130,11 +145,15 @@ class FileSource:
         elif folder := metadata.find_folder(path):
             yield folder
         handled = {maildir.COURIER_KEYWORDS, *(each.name for each in states.values())}
-        if inside.get(apple.MESSAGES) and any((path / apple.MESSAGES).glob(f"*{apple.SUFFIX}")):
+        if inside.get(apple.MESSAGES) and list_matching(path / apple.MESSAGES, f"*{apple.SUFFIX}"):
             handled.add(apple.ATTACHMENTS)  # They are read together with their messages.
         for name, _ in inside:
             if name not in handled and name not in exported.INDEX_NAMES:
-                yield from self._read_entry(path / name, names, metadata, in_maildir=bool(states))
+                entry = path / name
+                try:
+                    yield from self._read_entry(entry, names, metadata, in_maildir=bool(states))
+                except OSError as error:
+                    yield SkippedItem(self._format_name(entry), f"cannot be read: {error.strerror}")
         if is_export:
             yield from metadata.iter_missing()
 
@@ -143,27 +162,33 @@ class FileSource:
     ) -> Iterator[SourceItem]:
         if self._excluded and path.absolute() in self._excluded:
             return
-        if path.is_symlink() and escapes_directory(self._root, path):
+        if is_symlink(path) and escapes_directory(self._root, path):
             yield SkippedItem(self._format_name(path), ESCAPES_DIRECTORY)
-        elif path.name == ACL_FILE_NAME and not in_maildir and path.is_file():
+        elif path.name == ACL_FILE_NAME and not in_maildir and is_file(path):
             yield SkippedItem(
                 self._format_name(path), "access rights outside a Maildir", lost=False
             )
-        elif path.is_file():
+        elif is_file(path):
+            if kinds.UNUSED_MAILDIR_FILE.fullmatch(path.name):
+                self._has_dovecot_files = True
+            else:
+                self._has_other_files = True
             yield from self._read_file(path, names, metadata)
-        elif path.is_dir() and not path.is_symlink():
+        elif is_directory(path) and not is_symlink(path):
             yield from self._read_directory(
                 path, names + _parse_path_components(path, in_maildir), metadata
             )
-        elif path.is_dir():
+        elif is_directory(path):
             yield SkippedItem(
                 self._format_name(path),
                 "symbolic link to a directory that is already included",
                 lost=False,
             )
+        elif is_symlink(path) and not exists(path) and not kinds.NEVER_MAIL.fullmatch(path.name):
+            yield SkippedItem(self._format_name(path), DANGLING)
         elif not kinds.METADATA_FILE.fullmatch(path.name):
             yield SkippedItem(
-                self._format_name(path), "not a regular file or directory", path.is_symlink()
+                self._format_name(path), "not a regular file or directory", is_symlink(path)
             )
 
     def _read_maildir(
@@ -193,8 +218,12 @@ class FileSource:
         unnamed: set[str] = set()
         for file in files:
             path = maildir_contents.get_path(file)
-            if path.is_symlink() and escapes_directory(self._root, path):
+            is_link = is_symlink(path)
+            if is_link and escapes_directory(self._root, path):
                 yield SkippedItem(self._format_name(path), ESCAPES_DIRECTORY)
+                continue
+            if is_link and not exists(path):
+                yield SkippedItem(self._format_name(path), DANGLING)
                 continue
             unnamed.update(file.letters)
             message = SourceMessage(
@@ -262,7 +291,10 @@ class FileSource:
             elif not _STATE.search(lower):  # Closing the state file would release SQLite's lock.
                 yield from self._read_by_content(path, names, metadata, is_single_file)
         except OSError as error:
-            if not kinds.METADATA_FILE.fullmatch(path.name):
+            was_temporary = isinstance(error, FileNotFoundError) and kinds.METADATA_FILE.fullmatch(
+                path.name
+            )
+            if not was_temporary and not kinds.NEVER_MAIL.fullmatch(path.name):
                 yield SkippedItem(self._format_name(path), f"cannot be read: {error.strerror}")
 
     def _read_by_content(
@@ -270,7 +302,7 @@ class FileSource:
     ) -> Iterator[SourceItem]:
         lower, start = path.name.lower(), saved.read_start(path)
         is_mbox_name = (
-            lower.endswith(_MBOX_SUFFIXES) or lower == "mbox" or Path(f"{path}.msf").exists()
+            lower.endswith(_MBOX_SUFFIXES) or lower == "mbox" or exists(Path(f"{path}.msf"))
         )
         is_mbox_name = is_mbox_name or metadata.find_folder(path) is not None
         common_fields = len(header.read_fields(start).keys() & _COMMON_FIELDS)

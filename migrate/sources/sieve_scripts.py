@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from mailraft.common.errors import CorpusError
+from mailraft.common.file_status import exists, is_directory, is_file, is_symlink
 from mailraft.migrate import folders
 from mailraft.migrate.document_files import HIDDEN_LAYOUT, LAYOUTS, SCRIPT_SUFFIX
 from mailraft.migrate.sources.symlinks import ESCAPES_DIRECTORY, escapes_directory
@@ -40,10 +41,16 @@ class SourceScripts:
 
 def find_scripts(source: Path) -> SourceScripts | None:
     """Return the scripts inside or beside a mail directory, or None if there are none."""
-    if not source.is_dir():
-        return None
+    try:
+        return _search_homes(source) if is_directory(source) else None
+    except OSError as error:
+        problem = f"{folders.readable(str(error.filename))}: cannot be read: {error.strerror}"
+        return SourceScripts(active=None, problems=[problem])
+
+
+def _search_homes(source: Path) -> SourceScripts | None:
     homes = [source]
-    if not os.path.islink(source / "home"):  # noqa: PTH114  # Path.is_symlink() may raise
+    if not is_symlink(source / "home"):
         homes.append(source / "home")  # This is the layout of docker-mailserver.
     # Any other parent may hold the mail of several users, and scripts that belong to none of them.
     absolute = Path(os.path.abspath(source))  # noqa: PTH100  # resolve() would follow links
@@ -61,19 +68,19 @@ def read_scripts(path: Path) -> SourceScripts:
     Raises CorpusError if there are none.
     """
     scripts = None
-    if path.is_dir():
+    if is_directory(path):
         if _list_script_files(path) and not _find_active_file(path):
             # Dovecot's link is beside the directory, and counts only if it leads into it.
             link = _find_active_file(path.absolute().parent)
-            if link and not (link.is_symlink() and link.readlink().parent.name == path.name):
+            if link and not (is_symlink(link) and link.readlink().parent.name == path.name):
                 link = None
             scripts = _read(path, path, link)
             scripts.active = scripts.active if link else None
         else:
             scripts = _read_home(path)
-    elif path.is_symlink():
+    elif is_symlink(path):
         scripts = _read(path.parent, _find_linked_directory(path), path)
-    elif path.is_file():
+    elif is_file(path):
         scripts = _read(path.parent, None, path)
     if scripts is None:
         raise CorpusError(
@@ -87,7 +94,7 @@ def _read_home(home: Path) -> SourceScripts | None:
     active = _find_active_file(home)
     candidates = (home / layout.scripts for layout in LAYOUTS)
     directory = next((each for each in candidates if _may_hold_scripts(each)), None)
-    if directory is None and active is not None and active.is_symlink():
+    if directory is None and active is not None and is_symlink(active):
         directory = _find_linked_directory(active)
     return _read(home, directory, active) if directory or active else None
 
@@ -95,9 +102,8 @@ def _read_home(home: Path) -> SourceScripts | None:
 def _find_active_file(home: Path) -> Path | None:
     for layout in LAYOUTS:
         path = home / layout.active
-        # os.path does not raise if the directory is unreadable. In a Maildir, Dovecot may have
-        # created a mailbox of this name.
-        if os.path.islink(path) or os.path.isfile(path):  # noqa: PTH113, PTH114
+        # In a Maildir, Dovecot may have created a mailbox of this name.
+        if is_symlink(path) or is_file(path):
             return path
     return None
 
@@ -107,14 +113,14 @@ def _find_linked_directory(link: Path) -> Path | None:
     target = link.readlink().parent
     candidates = (link.parent / target, link.parent / target.name)
     inside = (each for each in candidates if not escapes_directory(link.parent, each))
-    return next((each for each in inside if each.is_dir()), None)
+    return next((each for each in inside if is_directory(each)), None)
 
 
 def _may_hold_scripts(directory: Path) -> bool:
     try:
         return bool(_list_script_files(directory))
     except OSError:
-        return os.path.isdir(directory)  # noqa: PTH112  # Reading it will report the error.
+        return is_directory(directory) or is_symlink(directory)  # Reading it will report the error.
 
 
 def _list_script_files(directory: Path) -> list[Path]:
@@ -123,7 +129,7 @@ def _list_script_files(directory: Path) -> list[Path]:
         for each in directory.iterdir()
         if each.name.endswith(SCRIPT_SUFFIX)
         and each.name != HIDDEN_LAYOUT.active
-        and not each.is_dir()
+        and (is_symlink(each) or not is_directory(each))
     )
 
 
@@ -138,6 +144,7 @@ def _read(root: Path, directory: Path | None, active: Path | None) -> SourceScri
         paths = _list_script_files(directory) if directory else []
     except OSError as error:
         scripts.problems.append(f"{directory}: cannot be read: {error.strerror}")
+        scripts.active = None
         paths = []
     for path in paths:
         if path != active:
@@ -149,12 +156,12 @@ def _read(root: Path, directory: Path | None, active: Path | None) -> SourceScri
 
 
 def _find_active_name(scripts: SourceScripts, root: Path, active: Path) -> str | None:
-    if active.is_symlink():
+    if is_symlink(active):
         # Only the name counts, because an absolute link is broken in a copy of the directory.
         name = _to_script_name(active.readlink())
         if name in scripts.paths:
             return name
-        if not os.path.exists(active):  # noqa: PTH110  # Path.exists() may raise
+        if not exists(active):
             scripts.problems.append(f"{active}: the link's target {active.readlink()} is missing")
             return None
     is_default = any(active.name == layout.active for layout in LAYOUTS)
@@ -177,14 +184,14 @@ def _add_script(scripts: SourceScripts, root: Path, path: Path, name: str) -> No
     try:
         if escapes_directory(root, path):
             raise CorpusError(ESCAPES_DIRECTORY)
-        if not path.is_file():
+        if not is_file(path):
             raise CorpusError("not a regular file")
         if path.stat().st_size > DOCUMENT_MAX_BYTES:
             raise CorpusError(f"larger than {DOCUMENT_MAX_BYTES} bytes")
         scripts.sources[name] = path.read_bytes()
     except CorpusError as error:
         scripts.problems.append(f"{folders.readable(str(path))}: {error.message}")
-    except (OSError, RuntimeError) as error:  # A loop of links raises RuntimeError.
+    except OSError as error:
         scripts.problems.append(f"{folders.readable(str(path))}: cannot be read: {error}")
 
 

@@ -94,6 +94,7 @@ class SourceNote:
     """A remark about an assumption that the source made, which the import command prints."""
 
     text: str
+    is_inconclusive: bool = False  # The source does not prove that any message was deleted.
 
 
 SourceItem = SourceFolder | SourceMessage | SkippedItem | SourceNote

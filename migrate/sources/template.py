@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import glob
 import re
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
 from mailraft.common.errors import SettingsError
+from mailraft.common.file_status import is_directory
+from mailraft.migrate.sources.symlinks import is_absent
 
 # Dovecot 2.4 has the long forms, and Dovecot 2.3 the short ones.
 _PARTS: Final = {
@@ -20,6 +25,7 @@ _PATH_VARIABLE: Final = re.compile(r"(%\{[^}]*\}|%[A-Za-z%])")
 _URL_VARIABLE: Final = re.compile(r"(%\{[^}]*\}|%(?![0-9A-Fa-f]{2})[A-Za-z])")
 # An import leaves these files next to its source.
 _STATE_FILE: Final = re.compile(r"\.import\.(db|jsonl)[^/]*$")
+_WILDCARD: Final = "\0"  # No file name contains this character.
 
 
 class LocationTemplate:
@@ -58,22 +64,49 @@ class LocationTemplate:
             result += literal + (quote(value, safe="") if self.is_url else value)
         return result
 
-    def find_accounts(self) -> list[str]:
-        """Return the account IDs that the existing paths stand for. A URL yields none."""
+    def find_accounts(self) -> dict[str, str]:
+        """Return the account IDs that the existing paths stand for. A URL yields none.
+
+        Each ID maps to "", or to the reason why its path cannot be read. The parts of an ID that an
+        unreadable directory hides are given as "*".
+        """
         if self.is_url:
-            return []
+            return {}
         expression, seen = "", set[str]()
         for literal, part in self._items:
             group = f"(?P={part})" if part in seen else f"(?P<{part}>[^/]+)"
             expression += re.escape(literal) + (group if part else "")
             seen.add(part)
-        wildcards = "".join(
-            glob.escape(literal) + "*" * bool(part) for literal, part in self._items
-        )
-        accounts = set()
-        for path in glob.iglob(wildcards):  # noqa: PTH207 - the pattern may be absolute
+        pattern = "".join(literal + _WILDCARD * bool(part) for literal, part in self._items)
+        accounts = {}
+        for path, problem in _expand_wildcards(pattern):
             if (match := re.fullmatch(expression, path)) and not _STATE_FILE.search(path):
                 parts = match.groupdict()
                 address = "@".join(filter(None, (parts.get("username"), parts.get("domain"))))
-                accounts.add(parts.get("user") or address)
-        return sorted(accounts)
+                accounts[parts.get("user") or address] = problem
+        return dict(sorted(accounts.items()))
+
+
+def _expand_wildcards(pattern: str) -> Iterator[tuple[str, str]]:
+    """Yield each path that matches or cannot be read, with the error. `glob` would omit those."""
+    start = pattern.rfind("/", 0, pattern.find(_WILDCARD)) + 1
+    directory = pattern[:start]
+    name, slash, rest = pattern[start:].partition("/")
+    try:
+        if _WILDCARD not in pattern:
+            if not is_absent(Path(pattern)) and (
+                not pattern.endswith("/") or is_directory(Path(pattern))
+            ):
+                yield pattern, ""
+            return
+        if is_absent(Path(directory)) or not is_directory(Path(directory)):
+            return
+        entries = [each.name for each in Path(directory).iterdir()]
+    except OSError as error:
+        yield pattern.replace(_WILDCARD, "*"), f"{error.filename} cannot be read: {error.strerror}"
+        return
+    name_pattern = glob.escape(name).replace(_WILDCARD, "*")
+    for entry in entries:
+        is_hidden = entry.startswith(".") and not name.startswith(".")
+        if fnmatchcase(entry, name_pattern) and not is_hidden and entry != "lost+found":
+            yield from _expand_wildcards(directory + entry + slash + rest)

@@ -16,6 +16,7 @@ from mailraft.cluster.cli.output import (
     report_errors,
 )
 from mailraft.cluster.errors import SettingsError
+from mailraft.common.file_status import exists
 from mailraft.web import dns_records as records
 from mailraft.web.endpoints import MailEndpoints, MailProtocol
 from mailraft.wire.addresses import ascii_domain
@@ -71,7 +72,7 @@ def dns(
 
 def _find_server(domain: str) -> records.PublicServer:
     directory = find_setup_directory()
-    if directory is None or not directory.description.exists():
+    if directory is None or not exists(directory.description):
         print_warnings([f"assuming the mail server mail.{domain}; name another with --hostname"])
         return records.assume_server(f"mail.{domain}")
     from mailraft.cluster.setup import web_process

@@ -13,6 +13,7 @@ from mailraft.cluster.cli.mail.uidl_options import GatewayUidlFormatOption, chec
 from mailraft.cluster.cli.output import Output, emit, fail, print_dry_run_notice, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError, UnreachableError
+from mailraft.common.file_status import exists
 from mailraft.migrate.files import (
     HIDDEN_INDEX_NAME,
     INDEX_NAME,
@@ -88,7 +89,7 @@ async def export(
         if not (every or accounts or unavailable_shards):
             raise bulk.NoMatchingAccountError(pattern)
     per_account = pattern is not None or len(accounts or []) > 1
-    if per_account and any((folder / name).exists() for name in (INDEX_NAME, HIDDEN_INDEX_NAME)):
+    if per_account and any(exists(folder / name) for name in (INDEX_NAME, HIDDEN_INDEX_NAME)):
         raise SettingsError(
             f"{folder} already holds the export of a single account", "choose another directory"
         )

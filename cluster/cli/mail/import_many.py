@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
@@ -23,8 +23,10 @@ from mailraft.cluster.cli.output import (
 )
 from mailraft.cluster.cli.session import CommandSession
 from mailraft.cluster.errors import ClusterError, FileError, SettingsError
+from mailraft.common.file_status import is_directory
 from mailraft.migrate.imports.report import ImportReport
 from mailraft.migrate.sources.imap_login import obtain_secret
+from mailraft.migrate.sources.symlinks import is_absent
 from mailraft.migrate.sources.template import LocationTemplate
 
 # Each import has several writes in flight, and buffers their messages.
@@ -75,7 +77,7 @@ async def import_accounts(
             sources[account],
             options,
             state=Path(state_template.expand(account)) if state_template else None,
-            sieve=scripts if scripts and scripts.exists() else None,
+            sieve=scripts if scripts and not is_absent(scripts) else None,
             on_interruption=partial(reports.__setitem__, account),
             show_bar=False,
             new_names=new_names,
@@ -111,20 +113,50 @@ def _find_sources(
     for account, location in locations.items():
         if not fnmatchcase(account, pattern):
             continue
-        if not template.is_url and not Path(location).exists():
+        try:
+            has_source = template.is_url or _has_contents(Path(location))
+        except OSError as error:
+            run.record_failure(account, f"{location} cannot be read: {error.strerror}")
+            continue
+        if not has_source:
             without_source.append(account)
         elif owners[location] > 1:
             run.record_failure(account, f"{location} is the source of several accounts")
         else:
             sources[account] = location
-    for account in template.find_accounts():
-        if (location := template.expand(account)) in owners or not fnmatchcase(account, pattern):
-            continue
+    for account in _find_new_accounts(run, template, owners, pattern):
+        location = template.expand(account)
         if create:
             sources[account] = location
         else:
             run.record_failure(account, f"there is no account for {location}; add --create")
     return sources, without_source
+
+
+def _find_new_accounts(
+    run: bulk.BulkRun, template: LocationTemplate, used: Container[str], pattern: str
+) -> Iterator[str]:
+    """Yield the account IDs for the locations that are not `used`, and report unreadable ones."""
+    for account, problem in template.find_accounts().items():
+        if template.expand(account) in used or not _may_match(account, pattern):
+            continue
+        if problem:
+            run.record_failure(account, problem)
+        else:
+            yield account
+
+
+def _has_contents(path: Path) -> bool:
+    """Return whether a path is neither absent nor an empty directory. Raises OSError."""
+    return not is_absent(path) and (not is_directory(path) or any(path.iterdir()))
+
+
+def _may_match(account: str, pattern: str) -> bool:
+    """Return whether a pattern may select an account ID in which "*" stands for unknown parts."""
+    if "*" not in account:
+        return fnmatchcase(account, pattern)
+    domain = account.rpartition("@")[2]
+    return domain == "*" or "@" not in pattern or fnmatchcase(domain, pattern.rpartition("@")[2])
 
 
 def _print_reports(
