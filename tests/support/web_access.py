@@ -49,6 +49,7 @@ def _manage(query: str, needs: str = "", /, **body: Any) -> AccessCase:
 
 
 _PUBLIC = AccessCase(EVERYBODY, "emailaddress=a@example.org&Protocol=AutodiscoverV1")
+_OF_DOMAIN = AccessCase(GLOBAL_ADMINS, "name={domain}")
 CASES = {
     **_read(_PUBLIC, "/", "login login/link/{secret} api/v1/openapi.json"),
     **_read(_PUBLIC, "/static/", "style.css icon.svg"),
@@ -142,6 +143,20 @@ CASES = {
     "POST /admin/admins/edit": AccessCase(GLOBAL_ADMINS, "name={admin}", {"is_global": "on"}),
     "POST /admin/admins/reset": AccessCase(GLOBAL_ADMINS, "name={admin}"),
     "POST /admin/admins/remove": AccessCase(GLOBAL_ADMINS, "name={admin}"),
+    "GET /admin/domains": AccessCase(ADMINS),
+    "GET /admin/domains/edit": _manage("name=example.org"),
+    **_read(_OF_DOMAIN, "/admin/domains/", "new remove"),
+    "POST /admin/domains/new": AccessCase(GLOBAL_ADMINS, body={"name": "{new_domain}"}),
+    "POST /admin/domains/limits": _OF_DOMAIN._replace(body={"max_accounts": "5"}),
+    "POST /admin/domains/target": _OF_DOMAIN._replace(body={"alias_of": "example.org"}),
+    "POST /admin/domains/suspend": _OF_DOMAIN,
+    "POST /admin/domains/resume": AccessCase(GLOBAL_ADMINS, "name={suspended_domain}"),
+    "POST /admin/domains/remove": _OF_DOMAIN._replace(body={"confirmation": "{domain}"}),
+    "GET /api/v1/domains": AccessCase(TOKENS),
+    "POST /api/v1/domains": AccessCase({"token"}, body={"name": "{new_domain}"}),
+    **_read(_call(), "/api/v1/domains/", "{domain} {domain}/usage"),
+    "PATCH /api/v1/domains/{domain}": AccessCase({"token"}, body={"suspended": True}),
+    "DELETE /api/v1/domains/{domain}": AccessCase({"token"}),
     "GET /api/v1/accounts": AccessCase(TOKENS, "search={search}"),
     "POST /api/v1/accounts": _call(id="{new}"),
     f"GET {_ACCOUNT}": _call(),

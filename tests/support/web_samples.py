@@ -41,12 +41,14 @@ ADMIN_PAGES = (
     "/admin/queue",
     *(
         f"/admin/{each}{end}"
-        for each in ("accounts", "aliases", "teams", "groups", "admins")
+        for each in ("domains", "accounts", "aliases", "teams", "groups", "admins")
         for end in ("", "/new")
     ),
 )
 # Each of these pages shows one object, so the browser tests reach them by their links.
 DETAIL_PAGES = (
+    "/admin/domains/edit",
+    "/admin/domains/remove",
     "/admin/admins/edit",
     "/admin/groups/edit",
     "/admin/teams/deleted",

@@ -16,13 +16,14 @@ from mailraft.web.api.resources import ProblemResource
 
 _Json = dict[str, Any]
 _DESCRIPTION: Final = (
-    "Manages the accounts, passwords, quotas, aliases and shares of a mailraft cluster. Later "
+    "Manages the domains, accounts, passwords, aliases and shares of a mailraft cluster. Later "
     "releases can add operations, optional members of requests, and members of responses."
 )
 _PATH_PARAMETERS: Final = {
     "account": ("The id of the account, in any letter case.", "alice@example.org"),
     "alias": ("The name of the alias, in any letter case.", "info@example.org"),
     "device": ("The name of the device password.", "Work phone"),
+    "domain": ("The domain, in Unicode or in ASCII.", "example.org"),
     "group": ("The name of the group, in any letter case.", "sales@example.org"),
     "member": ("The id of the member's account, in any letter case.", "bob@example.org"),
     "mailbox": ("The id of the mailbox.", ""),

@@ -13,6 +13,7 @@ from mailraft.accounts.administration.context import AdminContext
 from mailraft.client import errors
 from mailraft.web.api.requests import RequestModel
 from mailraft.web.api.resources import ResourceModel
+from mailraft.web.records.store import WebRecordStore
 
 BASE_PATH: Final = "/api/v1"
 PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
@@ -28,6 +29,7 @@ class ApiCall:
     """
 
     admin: AdminContext
+    records: WebRecordStore
     path: Mapping[str, str]
     if_match: tuple[str, ...] | None = None
     request_id: str = ""

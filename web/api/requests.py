@@ -30,7 +30,7 @@ def _parse_boolean(value: str) -> bool | str:
     return {"true": True, "false": False}.get(value, value)
 
 
-_Count = Annotated[int, Field(ge=0, le=QUOTA_MAX), BeforeValidator(_accept_whole_float)]
+Count = Annotated[int, Field(ge=0, le=QUOTA_MAX), BeforeValidator(_accept_whole_float)]
 _Name = Annotated[str, Field(min_length=1, max_length=limits.ACCOUNT_ID_MAX_BYTES)]
 _Password = Annotated[str, Field(min_length=PASSWORD_MIN_LENGTH, max_length=_PASSWORD_MAX_LENGTH)]
 _Rights = Annotated[str, Field(pattern="^(read|write|full|l?r?s?w?i?p?k?x?t?e?a?)$")]
@@ -84,9 +84,9 @@ class AccountQuery(NameQuery):
 class QuotaUpdate(RequestModel):
     """Limits to set. A missing or null one is unchanged, or the default for a new account."""
 
-    max_bytes: _Count | None = Field(default=None, examples=[5_000_000_000])
+    max_bytes: Count | None = Field(default=None, examples=[5_000_000_000])
     """The total size of all messages. 0 is unlimited."""
-    max_messages: _Count | None = None
+    max_messages: Count | None = None
     """The number of messages. 0 is unlimited."""
 
 
@@ -105,9 +105,9 @@ class AccountCreate(RequestModel):
     """The users and groups (`group:NAME`) that get all rights in a team mailbox."""
     default_mailboxes: bool = False
     """Whether to create Sent, Drafts, Trash, Junk and Archive now, and not at the first login."""
-    trash_expunge_after_seconds: _Count | None = Field(default=None, examples=[2_592_000])
+    trash_expunge_after_seconds: Count | None = Field(default=None, examples=[2_592_000])
     """The age of the Trash: at least 3600, or 0 for never. It implies `default_mailboxes`."""
-    junk_expunge_after_seconds: _Count | None = Field(default=None, examples=[2_592_000])
+    junk_expunge_after_seconds: Count | None = Field(default=None, examples=[2_592_000])
     """The age of Junk: at least 3600, or 0 for never. It implies `default_mailboxes`."""
 
 
@@ -148,7 +148,7 @@ class ForwardingUpdate(RequestModel):
 class MailboxAgeUpdate(RequestModel):
     """The age at which a mailbox expunges its messages."""
 
-    expunge_after_seconds: _Count | None = Field(examples=[2_592_000])
+    expunge_after_seconds: Count | None = Field(examples=[2_592_000])
     """At least 3600, or 0 for never, or null for the setting of the cluster."""
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from mailraft.accounts.administration.aliases import compute_etag, get_alias
+from mailraft.accounts.administration.domain_renames import normalize_domain
 from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.administration.groups import build_account_id, get_group
 from mailraft.client import errors
@@ -19,6 +20,7 @@ from mailraft.web.api import (
     accounts,
     aliases,
     deletions,
+    domains,
     groups,
     mailboxes,
     out_of_office,
@@ -27,6 +29,7 @@ from mailraft.web.api import (
     review,
     shares,
 )
+from mailraft.web.api.domain_models import DomainCreate
 from mailraft.web.api.idempotency import RequestAttempt, run_once
 from mailraft.web.api.openapi import build_document
 from mailraft.web.api.operations import BASE_PATH, ApiCall, ApiOperation, ApiResult, format_etag
@@ -39,6 +42,7 @@ from mailraft.wire.addresses import fold
 OPERATIONS: Final[list[ApiOperation]] = [
     each
     for module in (
+        domains,
         accounts,
         passwords,
         aliases,
@@ -75,7 +79,7 @@ def _encode_document() -> bytes:
 async def _serve(operation: ApiOperation, context: WebContext) -> web.Response:
     arguments = parsing.parse_arguments(operation, context)
     if_match = parsing.parse_if_match(operation, context)
-    call = ApiCall(context.administration, context.request.match_info, if_match)
+    call = ApiCall(context.administration, context.records, context.request.match_info, if_match)
     if operation.method == "GET":
         return await _respond(operation, call, arguments, None)
     key, target = parsing.parse_idempotency_key(context), await _identify_target(call)
@@ -85,7 +89,9 @@ async def _serve(operation: ApiOperation, context: WebContext) -> web.Response:
 
 
 async def _identify_target(call: ApiCall) -> dict[str, str]:
-    """Return the name and version of the account, alias or group in the path, if there is one."""
+    """Return the name and version of the resource in the path, if there is one."""
+    if "domain" in call.path:
+        return await domains.identify_domain(call)
     with suppress(errors.NotFoundError):
         if "account" in call.path:
             account = await call.admin.find_account(call.path["account"])
@@ -105,6 +111,10 @@ def _get_requested_name(call: ApiCall, body: RequestModel | None) -> str:
             return fold(name)
         case GroupCreate(name=name):
             return build_account_id(name)
+        case DomainCreate(name=name):
+            return normalize_domain(name)
+        case _ if "domain" in call.path:
+            return normalize_domain(call.path["domain"])
         case _ if "group" in call.path:
             return build_account_id(call.path["group"])
         case _:

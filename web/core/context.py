@@ -20,6 +20,7 @@ from mailraft.web.core.cookies import BrowserCookies
 from mailraft.web.core.services import WebServices
 from mailraft.web.records.admins import AdminRecord, AdminRecords
 from mailraft.web.records.sessions import SessionLogin, WebSession
+from mailraft.web.records.store import WebRecordStore
 
 _LOCAL_PATH: Final = re.compile(r"/(?!/).{0,4000}")
 
@@ -72,9 +73,14 @@ class WebContext:
         )
 
     @property
+    def records(self) -> WebRecordStore:
+        """The records of the web process, whose changes are audited under the caller's name."""
+        return replace(self.services.records, client=self.client)
+
+    @property
     def admins(self) -> AdminRecords:
         """The admins, whose changes the nodes audit under the caller's name."""
-        return AdminRecords(replace(self.services.records, client=self.client))
+        return AdminRecords(self.records)
 
     def render(self, template: str, /, status: int = 200, **values: object) -> web.Response:
         """Return a page. Its template also gets `viewer`, `path`, `notice` and `csrf_token`."""

@@ -14,6 +14,8 @@ from mailraft.accounts.administration import groups, locks, shares
 from mailraft.accounts.administration.accounts import create_team
 from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY, AdminAuthority
 from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.domains.records import DomainRecord
+from mailraft.accounts.domains.store import DomainStore
 from mailraft.accounts.shares.records import locate_pointer
 from mailraft.client import AsyncClient
 from mailraft.passwords import hashes
@@ -43,7 +45,7 @@ from web_site import PASSWORD, WEB_KEY, run_web_site
 
 OWN_DOMAIN, OTHER_DOMAIN = AdminAuthority(("example.org",)), AdminAuthority(("example.net",))
 # A request with one of these placeholders changes that name instead of the account.
-OTHER_NAMES = ("new", "alias", "team", "group")
+OTHER_NAMES = ("domain", "new_domain", "suspended_domain", "new", "alias", "team", "group")
 PLACEHOLDER = re.compile(r"\{(\w+)\}")
 
 
@@ -100,7 +102,7 @@ class AccessTable:
         owner = objects.get("team", account)
         return objects | {each: await self.add_object(each, owner) for each in deleted}
 
-    async def add_object(self, kind, account):  # noqa: C901
+    async def add_object(self, kind, account):  # noqa: C901, PLR0912
         store, name = self.store, f"{kind}-{account}"
         match kind:
             case "account" | "member":
@@ -115,6 +117,11 @@ class AccessTable:
                 await create_team(AdminContext.for_operator(store), name, [account], may_exist=True)
             case "group":
                 await groups.create_group(AdminContext(store, GLOBAL_AUTHORITY), name, [account])
+            case "new_domain":
+                name = account.replace("@", ".")
+            case "domain" | "suspended_domain":
+                record = DomainRecord(account.replace("@", "."), suspended=kind != "domain")
+                name = (await DomainStore(store).create(record)).name
             case "device":
                 await store.set_password(account, hashes.hash_password("device"), name=name)
             case "disabled":
@@ -176,6 +183,7 @@ async def table(tmp_path_factory):
     async with run_web_site(tmp_path_factory.mktemp("web"), **options) as site:
         table, send = AccessTable(site), AsyncClient._send
         await site.store.create_account(COLLEAGUE)
+        await DomainStore(site.store).create(DomainRecord("example.org"))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(AsyncClient, "_send", record_write)
             patch.setattr(hashes, "MEMORY_KIB", 8)
@@ -197,6 +205,8 @@ async def test_route(table, route):
     """The allowed callers succeed, and their changes are audited. The others write nothing."""
     case, statuses = CASES[route.name], {}
     objects = await table.add_objects(route)
+    if "domain" in objects:  # Its admins can read their own domain, but cannot change even that.
+        objects["domain"] = "example.org"
     for kind in sorted(EVERYBODY - case.allowed):
         reply = await table.send(route, kind, objects)
         statuses[kind] = "login" if reply.location else reply.status
@@ -214,6 +224,29 @@ async def test_route(table, route):
     table.rows.append(
         f"| {route.name} | {' | '.join(str(statuses[e]) for e in sorted(statuses))} |"
     )
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio(loop_scope="module")
+async def test_admins_of_a_suspended_domain_change_nothing(table):
+    """This also holds for a token, and for an admin whose own account is in another domain."""
+    routes = [
+        e for e in ROUTES if not e.read_only and CASES[e.name].allowed in (OWN_ADMINS, OWN_TOKENS)
+    ]
+    requests = [(each, await table.add_objects(each)) for each in routes]
+    name = "reseller@example.com"
+    table.callers["reseller"] = (name, await table.site.log_in_admin(name, OWN_DOMAIN))
+    store = DomainStore(table.store)
+    record = await store.update(replace(await store.get("example.org"), suspended=True))
+    try:
+        for route, objects in requests:
+            kind = "domain token" if route.path.startswith("/api/") else "reseller"
+            reply = await table.send(route, kind, objects)
+            assert reply.status in (403, 422), route.name
+            assert "is suspended" in reply.text, route.name
+            assert not table.writes, route.name
+    finally:
+        await store.update(replace(record, suspended=False))
 
 
 async def check_forbidden_changes(table, route, objects):
@@ -276,6 +309,8 @@ async def change(table, route, kind):
         author = affected
     records = [(e.method, e.caller, e.account, e.denial_reason) for e in table.site.audit]
     assert records == [(route.name, author, affected, "")], kind
+    if "/domains" in route.path:
+        affected = WEB_ACCOUNT
     written = {each.account_id for each in table.writes if not is_pointer(each, affected)}
     assert written == {affected} if is_personal else affected in written, kind
     if not is_login and route.path != "/second-factor":
