@@ -12,10 +12,12 @@ from typing import NamedTuple
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
 from mailraft.accounts.addresses.typed import extract_address
 from mailraft.accounts.administration.context import AdminContext
+from mailraft.accounts.administration.deletion_effects import describe_referrers
 from mailraft.accounts.administration.domain_limits import admit_alias, check_hosted
 from mailraft.accounts.administration.errors import NotPermittedError
 from mailraft.accounts.administration.names import parse_new_name
 from mailraft.accounts.aliases import table
+from mailraft.accounts.renaming.intents import read_account
 
 
 class ParsedAlias(NamedTuple):
@@ -49,6 +51,19 @@ async def set_entry(
             warn=context.warn,
         )
     return parsed._replace(name=name)
+
+
+async def delete_entry(
+    context: AdminContext, name: str, *, dry_run: bool = False
+) -> tuple[str, list[str]]:
+    """Delete one entry, warn of the aliases that lead to it, and return its name and targets."""
+    if not context.is_operator:
+        raise NotPermittedError("only an operator can delete an alias without a check of its owner")
+    name, targets = await table.delete_alias(context.client, name, dry_run=dry_run)
+    if await read_account(context.client, name) is None:
+        for each in await describe_referrers(context, name):
+            context.warn(each.description)
+    return name, targets
 
 
 async def parse_entry(

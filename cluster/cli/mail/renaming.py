@@ -63,9 +63,10 @@ async def rename(
     context = await load_admin_context(session)
     check_renamed_name(context, account, new)
     print_warnings(await admit_renamed_account(context, account, new, dry_run=True))
-    session.confirm(
-        f"Rename {account} with {result.messages} messages to {new}?", yes=yes or dry_run
-    )
+    question = f"Rename {account} with {result.messages} messages to {new}?"
+    if drop_old_address:
+        question = f"Mail for {account} will no longer reach this account. {question}"
+    session.confirm(question, yes=yes or dry_run)
     if not dry_run:
         await admit_renamed_account(context, account, new)
         with show_progress("copied", result.messages, in_bytes=False) as bar, explain_resuming():
