@@ -108,7 +108,7 @@ figures: $(VENV) ## measure and write all published figures, resumably (90 minut
 	@exec $(BIN)/python -m bench.publish $(BENCH_OPTIONS)
 
 # `make NAME` is short for `make bench NAME=NAME`.
-BENCHMARKS := bulk cold compare failover growth imap imap-first-syncs imap-growth imap-idle \
+BENCHMARKS := bulk cold compare domains failover growth imap imap-first-syncs imap-growth imap-idle \
 	imap-large-messages imap-million imap-shared-lists import large large-shard load mailbox-size \
 	many-accounts many-shards micro placement pop3 profile query rehearse scale search sieve \
 	slow-disk tradeoffs web-accounts witness written

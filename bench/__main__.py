@@ -31,6 +31,7 @@ BENCHES = {
     "many-shards": ("growth.many_shards", "the start time and idle cost of 1,024 shards"),
     "micro": ("micro.run", "CPU time of each layer of a delivery (30 seconds)"),
     "placement": ("placement", "simulate placement on 1,000 nodes (no cluster)"),
+    "domains": ("domains", "the duration of RCPT with 1 and with 10,000 stored domains"),
     "pop3": ("pop3", "memory and event loop time of POP3 for 100,000 messages"),
     "profile": ("profile", "CPU time and disk writes by component (needs perf)"),
     "query": ("query", "a page of threads in mailboxes of up to a million messages"),

@@ -255,6 +255,10 @@ account-model: $(VENV) ## check renames and restores against a model, with deliv
 query-model: $(VENV) ## check queries, list changes and thread counts against a model (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.query_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
+.PHONY: hosted-domains
+hosted-domains: $(VENV) ## test stored domains behind Postfix, without the meta group, and in a restore (root)
+	@$(PYTEST) tests/system/domains
+
 .PHONY: domain-rename
 domain-rename: $(VENV) ## rename a domain behind Postfix under steady delivery, with kills (root; ACCOUNTS, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.renaming.run --accounts $(ACCOUNTS) $(if $(SEED),--seed $(SEED))

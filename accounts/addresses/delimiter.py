@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
@@ -72,21 +69,3 @@ class RecipientDelimiter:
 
 
 DEFAULT_DELIMITER: Final = RecipientDelimiter()
-_configured: Final = ContextVar("recipient_delimiter", default=DEFAULT_DELIMITER)
-
-
-def get_delimiter() -> RecipientDelimiter:
-    """Return the delimiter of the administrative operation in progress; see `use_delimiter`."""
-    return _configured.get()
-
-
-@contextmanager
-def use_delimiter(delimiter: RecipientDelimiter) -> Iterator[None]:
-    """Make the operations on accounts and aliases in this context resolve addresses as the
-    gateways with this delimiter do.
-    """
-    token = _configured.set(delimiter)
-    try:
-        yield
-    finally:
-        _configured.reset(token)

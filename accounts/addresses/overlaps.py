@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeVar
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.snapshot import DirectorySnapshot
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 
@@ -59,13 +60,19 @@ class OverlapDirectory(DirectorySnapshot):
     """
 
     def __init__(
-        self, mail: AsyncClient, entries: Iterable[DirectoryEntry], *, is_partial: bool = False
+        self,
+        mail: AsyncClient,
+        entries: Iterable[DirectoryEntry],
+        domains: Domains = (),
+        *,
+        is_partial: bool = False,
     ) -> None:
         self._name_domains: set[str] = set()
         # The levels are user, domain and extension, so that a check does not visit the `info` of
         # every other domain.
         self._names: defaultdict[str, dict[str, dict[str, dict[str, None]]]] = defaultdict(dict)
-        super().__init__(mail, entries, (), is_partial=is_partial)
+        table = DomainTable.coerce(domains).with_local_domains(())
+        super().__init__(mail, entries, table, is_partial=is_partial)
 
     def assume(self, entry: DirectoryEntry) -> None:
         super().assume(entry)

@@ -12,7 +12,6 @@ import itertools
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
@@ -121,7 +120,7 @@ class AddressResolver:
         else:
             table = DomainTable.coerce(domains)
             if delimiter is not None:
-                table = replace(table, overrides=replace(table.overrides, delimiter=delimiter))
+                table = table.with_delimiter(delimiter)
             self._source = table
 
     @property

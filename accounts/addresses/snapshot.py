@@ -35,7 +35,7 @@ class DirectorySnapshot(AddressDirectory):
         super().__init__(mail, NameIndex(mail), domains)
         self._by_folded: defaultdict[str, dict[str, DirectoryEntry]] = defaultdict(dict)
         self._hidden: set[str] = set()
-        self._store = AddressDirectory(mail, self._index, domains) if is_partial else None
+        self._store = AddressDirectory(mail, self._index, self.table) if is_partial else None
         for entry in entries:
             self.assume(entry)
 
@@ -101,7 +101,7 @@ class SnapshotResolver(AddressResolver):
         is_partial: bool = False,
     ) -> None:
         super().__init__(mail, domains)
-        self.directory = DirectorySnapshot(mail, entries, domains, is_partial=is_partial)
+        self.directory = DirectorySnapshot(mail, entries, self.table, is_partial=is_partial)
 
     def _new_directory(self) -> AddressDirectory:
         return self.directory

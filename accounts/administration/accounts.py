@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from mailraft.accounts import search
-from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.administration import domain_limits, passwords
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.deletions import plan_deletion, run_deletion
@@ -137,7 +136,7 @@ async def create_team(
     if len(members) > NEW_MEMBERS_MAX and not context.is_operator:
         raise InvalidValueError(f"add at most {NEW_MEMBERS_MAX} members at a time", "members")
     existing = await read_account(context.client, name) if may_exist else None
-    with context.attribute_errors("members"), use_delimiter(context.delimiter):
+    with context.attribute_errors("members"):
         # A mistyped name must not open a user's own mail to the members.
         if existing is not None and TEAM_ATTRIBUTE not in existing.attributes:
             raise errors.AccountExistsError("an account with this id already exists")
@@ -172,23 +171,24 @@ async def _create(
         existing = await read_account(context.client, name)
         if existing is not None and existing.attributes.get(CREATION_ATTRIBUTE) == creation_id:
             return CreatedAccount(await context.find_changeable_account(name), [])
-    with use_delimiter(context.delimiter):
-        try:
-            former = await FormerAddress.find(context.client, name, context.domain_table)
-            warnings = await domain_limits.check_hosted(context, name, "id")
-            async with (
-                domain_limits.admit_account(context, name, wanted, dry_run=dry_run) as admitted,
-                reserve_name(context, name, is_alias=False, replaces_alias=bool(former)),
-            ):
-                account = await _store(context, name, admitted, attributes, former, dry_run=dry_run)
-        except errors.AccountExistsError as error:
-            if context.is_operator:
-                raise
-            raise NameInUseError(f"{name} cannot be created: {error.message}", "id") from None
-        if former is not None:
-            return CreatedAccount(account, former.describe(context.can_see))
-        names = names or NewNameCheck(context.client, can_see=context.can_see)
-        return CreatedAccount(account, warnings + await names.check_account(name))
+    try:
+        former = await FormerAddress.find(context.client, name, context.domain_table)
+        warnings = await domain_limits.check_hosted(context, name, "id")
+        async with (
+            domain_limits.admit_account(context, name, wanted, dry_run=dry_run) as admitted,
+            reserve_name(context, name, is_alias=False, replaces_alias=bool(former)),
+        ):
+            account = await _store(context, name, admitted, attributes, former, dry_run=dry_run)
+    except errors.AccountExistsError as error:
+        if context.is_operator:
+            raise
+        raise NameInUseError(f"{name} cannot be created: {error.message}", "id") from None
+    if former is not None:
+        return CreatedAccount(account, former.describe(context.can_see))
+    names = names or NewNameCheck(
+        context.client, can_see=context.can_see, domains=context.domain_table
+    )
+    return CreatedAccount(account, warnings + await names.check_account(name))
 
 
 async def _store(

@@ -49,6 +49,7 @@ async def set_entry(
             force=force,
             dry_run=dry_run,
             warn=context.warn,
+            domains=context.domain_table,
         )
     return parsed._replace(name=name)
 

@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from mailraft.accounts import search
-from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.domain_limits import admit_alias, check_hosted
@@ -64,11 +63,8 @@ async def list_aliases(
 async def list_by_target(context: AdminContext, address: str) -> list[DirectoryEntry]:
     """Return the caller's aliases and forwarding accounts that have an address as a target."""
     check_search_text(address)
-    with use_delimiter(context.delimiter):
-        references = await AliasReferences.load_for_name(
-            context.client, address, context.policy.get_table()
-        )
-        found = references.find_literal(address)
+    references = await AliasReferences.load_for_name(context.client, address, context.domain_table)
+    found = references.find_literal(address)
     owner = await context.create_resolver().create_directory().find(MailAddress.parse(address))
     if owner is not None and not owner.extension and context.can_see(owner.name):
         found += await references.find(owner.name)
@@ -102,8 +98,7 @@ async def create_alias(context: AdminContext, name: str, targets: Sequence[str])
         except (errors.EtagMismatchError, errors.AccountExistsError):
             raise NameInUseError(f"{name} already exists", "name") from None
     warnings += await update.verify(entry)
-    with use_delimiter(context.delimiter):
-        warnings += await names.check_alias(entry)
+    warnings += await names.check_alias(entry)
     return await _read_result(context, name, warnings)
 
 

@@ -46,7 +46,6 @@ class AdminContext:
     _: KW_ONLY
     policy: SharingPolicy = field(default_factory=SharingPolicy)
     delimiter: RecipientDelimiter = DEFAULT_DELIMITER
-    domain_table: DomainTable = field(default_factory=DomainTable)
     user: Account | None = None
     manages_admins: bool = False
     master_users: Sequence[str] = ()
@@ -62,19 +61,25 @@ class AdminContext:
         client: AsyncClient,
         *,
         policy: SharingPolicy | None = None,
-        delimiter: RecipientDelimiter = DEFAULT_DELIMITER,
         warn: Callable[[str], None] = lambda _: None,
     ) -> Self:
         """Return the context of an operator, who has global authority."""
+        policy = policy or SharingPolicy()
         return cls(
             client,
             GLOBAL_AUTHORITY,
-            policy=policy or SharingPolicy(),
-            delimiter=delimiter,
+            policy=policy,
+            delimiter=policy.get_table().delimiter,
             manages_admins=True,
             is_operator=True,
             warn=warn,
         )
+
+    @property
+    def domain_table(self) -> DomainTable:
+        """The domains and the address policy by which the gateways interpret names."""
+        table = self.policy.get_table()
+        return table if table.delimiter == self.delimiter else table.with_delimiter(self.delimiter)
 
     def refuse_or_warn(self, error: AdministrationError) -> None:
         """Raise the error, or only warn an operator, whose scripts may rely on the value."""
@@ -101,7 +106,7 @@ class AdminContext:
 
     def create_resolver(self) -> AddressResolver:
         """Return a resolver that interprets addresses as the gateways do."""
-        return AddressResolver(self.client, self.policy.get_table(), delimiter=self.delimiter)
+        return AddressResolver(self.client, self.domain_table)
 
     def can_see(self, name: str) -> bool:
         """Return whether the caller may know about an account or alias with this name."""

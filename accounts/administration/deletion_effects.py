@@ -111,7 +111,7 @@ async def describe_referrers(context: AdminContext, alias_name: str) -> list[Del
 
     async def describe() -> list[DeletionEffect]:
         references = await AliasReferences.load_for_name(
-            context.client, alias_name, context.policy.get_table()
+            context.client, alias_name, context.domain_table
         )
         found = await references.find_for_deleted(DirectoryEntry(alias_name, is_account=False))
         return [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.administration import deletion_effects
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.deletion_effects import DeletionEffect
@@ -36,10 +35,7 @@ async def plan_deletion(context: AdminContext, account_id: str) -> DeletionRepor
     """Return what the deletion of an account would remove, without changing anything."""
     account = await context.find_account(account_id)
     client = context.bind_client(account)
-    with use_delimiter(context.delimiter):
-        deletion = await AccountDeletion.plan(
-            client, account.account_id, context.policy.get_table()
-        )
+    deletion = await AccountDeletion.plan(client, account.account_id, context.domain_table)
     effects = await deletion_effects.describe_account(context, deletion.account)
     return DeletionReport(deletion, _select_visible(context, deletion.alias_changes), effects)
 
@@ -58,8 +54,7 @@ async def run_deletion(
     # The final search must be able to see a new account with the same name.
     client = context.unpinned_client or context.client
     try:
-        with use_delimiter(context.delimiter):
-            changes = await plan.deletion.run(client, etag=etag)
+        changes = await plan.deletion.run(client, etag=etag)
     except RenameConflictError:
         if context.is_operator:
             raise

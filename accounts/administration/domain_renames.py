@@ -64,7 +64,9 @@ async def preview_domain_rename(
     source = await domain_limits.read_record(context, old)
     target = await domain_limits.read_record(context, new)
     try:
-        plan = await renaming.preview_domain_rename(context.client, old, new, operator=operator)
+        plan = await renaming.preview_domain_rename(
+            context.client, old, new, operator=operator, delimiter=context.delimiter
+        )
     except DomainNotFoundError:
         if source is None or await domains.hides_names_without_domain(context, old, new):
             raise
@@ -109,7 +111,14 @@ async def rename_domain(
         await _reserve_room(context, target, plan, dry_run=False)
     # The revocation precedes the move, so that an interruption cannot leave it out.
     await revoke(plan.old, dry_run=False)
-    move = partial(renaming.rename_domain, context.client, plan.old, plan.new, operator=operator)
+    move = partial(
+        renaming.rename_domain,
+        context.client,
+        plan.old,
+        plan.new,
+        operator=operator,
+        delimiter=context.delimiter,
+    )
     if source is None:
         return await move(drop_old_addresses=drop_old_addresses, bar=bar)
     store = DomainStore(context.client)

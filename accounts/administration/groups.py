@@ -8,7 +8,6 @@ from itertools import chain
 from typing import NamedTuple
 
 from mailraft.accounts import search
-from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.typed import find_host_name_problem
 from mailraft.accounts.administration.accounts import CREATION_ATTRIBUTE
 from mailraft.accounts.administration.context import AdminContext, is_storable
@@ -156,7 +155,7 @@ async def create_group(
     try:
         with context.attribute_errors("name"):
             await create((), dry_run=True)
-        with context.attribute_errors("members"), use_delimiter(context.delimiter):
+        with context.attribute_errors("members"):
             async with admit_group(context, name, dry_run=dry_run):
                 return GroupChange(*await create(members, dry_run=dry_run))
     except errors.AccountExistsError:
@@ -172,7 +171,7 @@ async def add_members(
     group = await get_group(context, name)
     context.check_not_suspended(group.account_id)
     await _check_owners(context, group)
-    with context.attribute_errors("members"), use_delimiter(context.delimiter):
+    with context.attribute_errors("members"):
         added = await groups.add_members(
             context.client, group, members, build_policy(context), dry_run=dry_run
         )
@@ -185,7 +184,7 @@ async def remove_members(
     """Remove users from a group. The result names those who were members."""
     group = await get_group(context, name)
     context.check_not_suspended(group.account_id)
-    with context.attribute_errors("members"), use_delimiter(context.delimiter):
+    with context.attribute_errors("members"):
         if not context.authority.is_global:
             for each in members:
                 await _check_visible(context, group, each)
@@ -218,9 +217,7 @@ def _check_spelling(context: AdminContext, name: str) -> None:
 
 async def _check_visible(context: AdminContext, group: Account, member: str) -> None:
     named = names.parse_identifier(member)
-    user = await find_grantee_account(
-        context.client, named, group.account_id, context.policy.domains
-    )
+    user = await find_grantee_account(context.client, named, group.account_id, context.domain_table)
     if not context.can_see(member) or user is None or not context.can_see(user.account_id):
         raise InvalidValueError(f"there is no user {member!r} in your domains", "members")
 

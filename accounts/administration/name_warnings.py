@@ -14,7 +14,9 @@ from mailraft.accounts import search
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.overlaps import OverlapDirectory
 from mailraft.accounts.addresses.similar_names import SIMILAR_NAMES_MAX, find_similar_names
+from mailraft.accounts.aliases.changes import add_local_domains
 from mailraft.accounts.aliases.references import AliasReferences, list_entries
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient
 from mailraft.wire import errors
 from mailraft.wire.addresses import MailAddress
@@ -39,12 +41,18 @@ class NewNameCheck:
         entries: Sequence[DirectoryEntry] | None = None,
         *,
         can_see: Callable[[str], bool] = lambda _: True,
+        domains: Domains = (),
     ) -> None:
+        self._table = DomainTable.coerce(domains)
         self._client = client
         self._can_see = can_see
         self._lock = asyncio.Lock()
-        self._directory = OverlapDirectory(client, entries or (), is_partial=entries is None)
-        self._references = None if entries is None else AliasReferences(client, entries, ())
+        self._directory = OverlapDirectory(
+            client, entries or (), self._table, is_partial=entries is None
+        )
+        self._references = (
+            None if entries is None else AliasReferences(client, entries, self._table)
+        )
         self._searches = 0
         self._has_failed = False
 
@@ -88,7 +96,7 @@ class NewNameCheck:
                     return await self._search(entry)
         entries = await list_entries(self._client)
         self._directory.complete(entries)
-        self._references = AliasReferences(self._client, entries, ())
+        self._references = AliasReferences(self._client, entries, self._table)
         return self._references
 
     async def _search(self, entry: DirectoryEntry) -> AliasReferences:
@@ -105,7 +113,8 @@ class NewNameCheck:
         )
         holders = await self._directory.load(filter(self._can_see, page.items))
         named = {MailAddress.parse(target).domain for each in holders for target in each.targets}
-        return AliasReferences(client, holders, await search.find_used_domains(client, named))
+        used = await search.find_used_domains(client, named)
+        return AliasReferences(client, holders, add_local_domains(self._table, used))
 
     async def _describe(self, entry: DirectoryEntry, references: AliasReferences) -> list[str]:
         overlaps = [
@@ -127,10 +136,10 @@ class NewNameCheck:
         return warnings
 
 
-async def check_if_new(client: AsyncClient, account_id: str) -> list[str]:
+async def check_if_new(client: AsyncClient, account_id: str, domains: Domains = ()) -> list[str]:
     """Return the warnings for an account that an operation creates unless it exists."""
     try:
         await client.get_account(account_id)
     except errors.AccountNotFoundError:
-        return await NewNameCheck(client).check_account(account_id)
+        return await NewNameCheck(client, domains=domains).check_account(account_id)
     return []

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from mailraft.accounts import search
-from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.typed import extract_address
 from mailraft.accounts.administration.context import AdminContext, is_storable
@@ -106,7 +105,7 @@ async def reserve_name(
     create another spelling of it.
     """
     if context.is_operator:
-        yield NewNameCheck(context.client)
+        yield NewNameCheck(context.client, domains=context.domain_table)
         return
     authority = context.authority
     limit = authority.max_aliases if is_alias else authority.max_accounts
@@ -135,8 +134,7 @@ async def reserve_name(
                 )
             if each.is_account:
                 await context.find_changeable_account(each.name)
-        with use_delimiter(context.delimiter):
-            yield NewNameCheck(context.client, displaced)
+        yield NewNameCheck(context.client, displaced, domains=context.domain_table)
 
 
 async def _find_displaced(context: AdminContext, address: MailAddress) -> list[DirectoryEntry]:

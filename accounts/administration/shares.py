@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.administration.authority import (
     GLOBAL_AUTHORITY,
     NO_AUTHORITY,
@@ -76,7 +75,9 @@ def build_policy(context: AdminContext, owner_id: str = "") -> SharingPolicy:
     is_own = context.user is not None and owner_id == context.user.account_id
     authority = GLOBAL_AUTHORITY if is_own else context.authority
     policy = context.policy
-    return _AuthorityPolicy(policy.domains, policy.allow_other_domains, authority)
+    return _AuthorityPolicy(
+        policy.domains, policy.allow_other_domains, authority, table=context.domain_table
+    )
 
 
 async def list_shares(context: AdminContext, owner_id: str) -> list[AccountShare]:
@@ -297,7 +298,7 @@ async def _open_access_list(
     acl = grants.AccessList(
         context.client, owner.account_id, owner.incarnation, policy, dry_run=dry_run
     )
-    with context.attribute_errors(field), use_delimiter(context.delimiter):
+    with context.attribute_errors(field):
         yield owner, acl
 
 

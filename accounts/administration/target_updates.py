@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from mailraft.accounts.addresses.delimiter import use_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import InvalidValueError
@@ -48,8 +47,7 @@ class TargetUpdate:
 
     async def verify(self, stored: DirectoryEntry) -> list[str]:
         """Correct the targets whose owners have gone since the check, and return all warnings."""
-        with use_delimiter(self._context.delimiter):
-            warnings = await verify_targets(self._context.client, stored, self._owners)
+        warnings = await verify_targets(self._context.client, stored, self._owners)
         return warnings + [
             f"{each} was removed, because it was meant for a deleted account; add it again if "
             "its new owner should receive this mail"

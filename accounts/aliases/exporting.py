@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from mailraft.accounts.addresses.delimiter import get_delimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.aliases.references import AliasReferences, list_entries
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.export_report import ExportedTable, ExportRemark
 from mailraft.client import AsyncClient
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
 from mailraft.wire.name_search import is_internal_account
 
 
-async def export_aliases(client: AsyncClient, domains: Sequence[str] = ()) -> ExportedTable:
+async def export_aliases(client: AsyncClient, domains: Domains = ()) -> ExportedTable:
     """Return the table. In `domains`, `user@domain` refers to the account or alias `user`."""
+    domains = DomainTable.coerce(domains)
     entries = [each for each in await list_entries(client) if not is_internal_account(each.name)]
     stale = await AliasReferences(client, entries, domains).find_stale()
     table = _VirtualTable(entries, domains, {(each.holder.name, each.target) for each in stale})
@@ -27,10 +28,12 @@ class _VirtualTable:
     """
 
     def __init__(
-        self, entries: Sequence[DirectoryEntry], domains: Sequence[str], stale: set[tuple[str, str]]
+        self, entries: Sequence[DirectoryEntry], domains: DomainTable, stale: set[tuple[str, str]]
     ) -> None:
         self._entries, self._stale = entries, stale
-        self._domains = list(dict.fromkeys(map(ascii_domain, domains)))
+        self._domains = list(dict.fromkeys(map(ascii_domain, domains.local_domains)))
+        self._delimiter = domains.delimiter
+        self._alias_domains = [each for each in domains.records.values() if each.alias_of]
         self._names = {fold(each.name) for each in entries}
         self._lines: dict[str, str] = {}
         self._has_bare_names = False
@@ -56,6 +59,9 @@ class _VirtualTable:
         elif self._has_bare_names:
             why = "Postfix takes a name without a domain to be in $myorigin"
             self._table.notices.append(ExportRemark("", f"{why}; name the domains with --domain"))
+        for each in self._alias_domains:
+            why = f"the table does not make this domain an alias of {each.alias_of}"
+            self._table.notices.append(ExportRemark(each.name, why))
         self._table.lines = [line for _, line in sorted(self._lines.items())]
         return self._table
 
@@ -75,7 +81,9 @@ class _VirtualTable:
                 why = f"{target} is left out, because it was deleted after the alias was set"
                 self._table.notices.append(ExportRemark(entry.name, why))
             else:
-                targets.append(self._qualify(MailAddress.parse(target), address))
+                qualified = self._qualify(MailAddress.parse(target), address)
+                # Postfix ends the expansion only at the same spelling of the alias's own address.
+                targets.append(qualified if qualified == address else qualified.with_ascii_domain())
         key = fold(address.to_unquoted())
         try:
             if key in self._lines:
@@ -90,7 +98,7 @@ class _VirtualTable:
         """Return an address for a target without a domain, if one is known to reach it."""
         if target.domain:
             return target
-        user = get_delimiter().strip(target).local_part
+        user = self._delimiter.strip(target).local_part
         if not self._names & {fold(target.local_part), fold(user)}:
             return target._replace(domain=alias.domain or next(iter(self._domains), ""))
         # `carol@example.net` may be a different account from `carol`.

@@ -98,7 +98,7 @@ class AliasImport:
         planned = await self._plan(lines, addresses.directory)
         if not self._force:
             planned = await self._check(planned, addresses)
-        new_names = NewNameCheck(self._client, entries)
+        new_names = NewNameCheck(self._client, entries, domains=self._context.domain_table)
         for each in planned:
             new_names.assume(each.entry)  # An alias may lead to one that a later line defines.
         for each in planned:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import NamedTuple, Self
 
 from mailraft.accounts import search
-from mailraft.accounts.addresses.delimiter import get_delimiter
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import (
     AddressDirectory,
     DirectoryEntry,
@@ -38,9 +38,9 @@ class AliasReference(NamedTuple):
     extension: str = ""
 
 
-def matches_target(target: str, name: str) -> bool:
+def matches_target(target: str, name: str, delimiter: RecipientDelimiter) -> bool:
     """Return whether a target is a name in any spelling, with or without an extension."""
-    untagged = get_delimiter().strip(MailAddress.parse(target)).to_unquoted()
+    untagged = delimiter.strip(MailAddress.parse(target)).to_unquoted()
     return fold(name) in {fold(target), fold(untagged)}
 
 
@@ -141,7 +141,9 @@ class AliasReferences:
     def find_literal(self, address: str) -> list[AliasReference]:
         """Return the targets that spell an address, whether or not it is local."""
         candidates = self._by_user.get(self._delimiter.fold_user(address), ())
-        return [each for each in candidates if matches_target(each.target, address)]
+        return [
+            each for each in candidates if matches_target(each.target, address, self._delimiter)
+        ]
 
     async def find_for_deleted(self, deleted: DirectoryEntry) -> list[AliasReference]:
         """Return the targets that would deliver to a deleted account or alias if it existed."""

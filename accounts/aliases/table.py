@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from mailraft.accounts import search
-from mailraft.accounts.addresses.delimiter import get_delimiter
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.accounts.addresses.directory import (
     DirectoryEntry,
     with_forwarding,
@@ -18,6 +18,7 @@ from mailraft.accounts.aliases.limits import REPLY_MAX_BYTES
 from mailraft.accounts.aliases.owners import TargetOwners
 from mailraft.accounts.aliases.references import list_entries, matches_target
 from mailraft.accounts.conflicts import retry_on_conflict
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError, ExitCode
 from mailraft.wire import errors, limits
@@ -48,6 +49,7 @@ async def set_alias(
     force: bool = False,
     dry_run: bool = False,
     warn: Callable[[str], None] | None = None,
+    domains: Domains = (),
 ) -> str:
     """Create or replace an alias and return its name, in the existing spelling if there is one.
 
@@ -55,7 +57,11 @@ async def set_alias(
     InvalidAliasError, or AccountExistsError if an account has the same name.
     """
     domain = MailAddress.parse(name).domain
-    addresses = AddressResolver(client, [domain] if domain else [])
+    table = DomainTable.coerce(domains)
+    # Only a stored domain can be known not to be local.
+    if not (table.local_domains and table.get(domain)):
+        table = table.with_local_domains([domain] if domain else [])
+    addresses = AddressResolver(client, table)
     entry = build_entry(name, targets, await addresses.find_name(name))
     owners = TargetOwners(client, addresses.create_directory(), entry)
     if not force:
@@ -65,7 +71,8 @@ async def set_alias(
         await store_entry(client, entry)
         warnings = await verify_targets(client, entry, owners)
     if warn is not None:
-        for warning in (*warnings, *await NewNameCheck(client).check_alias(entry)):
+        names = NewNameCheck(client, domains=table)
+        for warning in (*warnings, *await names.check_alias(entry)):
             warn(warning)
     return entry.name
 
@@ -128,20 +135,26 @@ async def delete_alias(
     return await retry_on_conflict(name, attempt)
 
 
-async def list_aliases(client: AsyncClient, target: str = "") -> list[tuple[str, list[str]]]:
+async def list_aliases(
+    client: AsyncClient, target: str = "", delimiter: RecipientDelimiter = DEFAULT_DELIMITER
+) -> list[tuple[str, list[str]]]:
     """Return the sorted aliases with their targets: all, or those that have the given target."""
-    entries = await (_find_candidates(client, target) if target else list_entries(client))
+    entries = await (
+        _find_candidates(client, target, delimiter) if target else list_entries(client)
+    )
     aliases = {each.name: _list_recipients(each) for each in entries if each.targets}
     return sorted(
         (name, targets)
         for name, targets in aliases.items()
-        if not target or any(matches_target(each, target) for each in targets)
+        if not target or any(matches_target(each, target, delimiter) for each in targets)
     )
 
 
-async def _find_candidates(client: AsyncClient, target: str) -> list[DirectoryEntry]:
+async def _find_candidates(
+    client: AsyncClient, target: str, delimiter: RecipientDelimiter
+) -> list[DirectoryEntry]:
     try:
-        holders = await search.find_holders(client, get_delimiter().fold_user(target))
+        holders = await search.find_holders(client, delimiter.fold_user(target))
     except (errors.UnimplementedError, errors.DeadlineExceededError):
         return await list_entries(client)
     # An account that keeps a copy of forwarded mail is one of its own recipients.

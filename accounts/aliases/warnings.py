@@ -21,16 +21,18 @@ async def load_references(
         return await AliasReferences.load(client, domains), []
     except errors.PermissionDeniedError:
         warning = "aliases were not checked, because this certificate may not list them"
-        return AliasReferences(client, (), ()), [warning]
+        return AliasReferences(client, (), domains), [warning]
 
 
-async def describe_stale(client: AsyncClient, account_id: str = "") -> list[str]:
+async def describe_stale(
+    client: AsyncClient, account_id: str = "", domains: Domains = ()
+) -> list[str]:
     """Describe the targets that receive no mail because their account was deleted and recreated.
 
     A failure is described too, because a warning must not make an operation depend on every shard.
     """
     try:
-        references, warnings = await load_references(client, name=account_id)
+        references, warnings = await load_references(client, domains, name=account_id)
         stale = await references.find_stale(account_id)
     except errors.MailraftError as error:
         return [f"aliases were not checked: {error}"]

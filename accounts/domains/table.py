@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final
 
-from mailraft.accounts.addresses.delimiter import RecipientDelimiter, get_delimiter
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.domains.records import AddressPolicy, DomainRecord, PublishedSettings
 from mailraft.wire.addresses import MailAddress, ascii_domain
 from mailraft.wire.name_search import fold_text, get_searched_text
@@ -51,11 +51,15 @@ class DomainTable:
         """Return a table unchanged, or one without stored data for a list of local domains."""
         if isinstance(domains, DomainTable):
             return domains
-        return cls(AddressOverrides(tuple(domains), get_delimiter()))
+        return cls(AddressOverrides(tuple(domains)))
 
     def with_local_domains(self, domains: Iterable[str]) -> DomainTable:
         """Return the table that a process with another `domains` setting has."""
         return replace(self, overrides=replace(self.overrides, domains=tuple(domains)))
+
+    def with_delimiter(self, delimiter: RecipientDelimiter) -> DomainTable:
+        """Return the table that a process with another `recipient_delimiter` setting has."""
+        return replace(self, overrides=replace(self.overrides, delimiter=delimiter))
 
     def inherit_published(self) -> DomainTable:
         """Return the table of a command, whose unset options take the gateways' settings."""

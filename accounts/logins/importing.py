@@ -78,7 +78,7 @@ class AccountImport:
         self._report = AccountImportReport()
         self._context = replace(context, warn=self._report.warnings.append)
         self._level = feature_levels.FIRST
-        self._new_names = NewNameCheck(context.client)
+        self._new_names = NewNameCheck(context.client, domains=context.domain_table)
 
     async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
         """Import all entries. Raises MailraftError if the cluster fails."""

@@ -5,14 +5,14 @@ The main password has the name "". Any other name belongs to the password of an 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.dry_run import check_password_change
 from mailraft.client import AsyncClient
 from mailraft.common.errors import ClusterError, SettingsError
 from mailraft.passwords import hashes
 from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress
 
 _HINT = "see: mailraft account password --help"
 
@@ -62,13 +62,16 @@ async def delete_password(
         await client.delete_password(account_id, name)
 
 
-async def find_enabled_account(client: AsyncClient, user: str, domains: Sequence[str] = ()) -> str:
+async def find_enabled_account(client: AsyncClient, user: str, domains: Domains = ()) -> str:
     """Return the account of a login name. Raises AccountNotFoundError, or ClusterError if the
-    account is disabled.
+    account is disabled or its domain is suspended.
     """
-    account_id = await AddressResolver(client, domains).find_login_account(user)
+    table = DomainTable.coerce(domains)
+    account_id = await AddressResolver(client, table).find_login_account(user)
     if not account_id:
         raise errors.AccountNotFoundError(f"{user} is not the login name of an account")
+    if table.is_account_suspended(account_id) or table.is_suspended(MailAddress.parse(user).domain):
+        raise ClusterError(f"the domain of {user} is suspended", "see: mailraft domain list")
     if (await client.get_account(account_id)).disabled:
         raise ClusterError(
             f"{account_id} is disabled", f"see: mailraft account enable {account_id}"

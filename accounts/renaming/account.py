@@ -55,7 +55,9 @@ async def preview_account_rename(
     if await is_admin(client, old):
         warnings.append(f"{new} will not be an admin until you run `mailraft admin add` for it")
     if await read_account(client, new) is None and not await read_targets(client, new):
-        warnings += await NewNameCheck(client).check_account(new, replacing=old)
+        warnings += await NewNameCheck(client, domains=references.domains).check_account(
+            new, replacing=old
+        )
     rename = AccountRename(client, old, new)
     rename.local_domains = references.domains
     await rename.check()

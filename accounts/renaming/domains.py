@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from mailraft.accounts.addresses.delimiter import get_delimiter
+from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.rename_intents import (
     DOMAIN_INTENT_MAX_AGE_S,
@@ -27,6 +27,7 @@ from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.aliases import storage
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences, list_entries
 from mailraft.accounts.conflicts import retry_on_conflict
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.renaming.domain_plan import DomainPlan
 from mailraft.accounts.renaming.intents import (
     BusyAccountError,
@@ -73,12 +74,17 @@ class DomainRenameResult(NamedTuple):
 
 
 async def preview_domain_rename(
-    client: AsyncClient, old: str, new: str, *, operator: AsyncClient | None = None
+    client: AsyncClient,
+    old: str,
+    new: str,
+    *,
+    operator: AsyncClient | None = None,
+    delimiter: RecipientDelimiter = DEFAULT_DELIMITER,
 ) -> DomainRenameResult:
     """Return what `rename_domain` would do, with warnings as notes, or raise what it would."""
     plan = await _load_plan(client, old, new)
     result = await _check(client, operator or client, plan)
-    names = NewNameCheck(client, plan.entries)
+    names = NewNameCheck(client, plan.entries, domains=DomainTable().with_delimiter(delimiter))
     for before, after in result.accounts.items():
         if plan.find(after) is None:
             result.notes.extend(await names.check_account(after, replacing=before))
@@ -93,6 +99,7 @@ async def rename_domain(
     operator: AsyncClient | None = None,
     drop_old_addresses: bool = False,
     bar: ProgressBar | None = None,
+    delimiter: RecipientDelimiter = DEFAULT_DELIMITER,
 ) -> DomainRenameResult:
     """Move all accounts and aliases to another domain, or resume an interrupted rename.
 
@@ -101,7 +108,7 @@ async def rename_domain(
     """
     plan = await _load_plan(client, old, new)
     result = await _check(client, operator or client, plan)
-    rename = _DomainRename(client, operator or client, bar, result)
+    rename = _DomainRename(client, operator or client, bar, result, delimiter)
     return await rename.run(plan, drop_old_addresses=drop_old_addresses)
 
 
@@ -146,7 +153,9 @@ class _DomainRename:
         operator: AsyncClient,
         bar: ProgressBar | None,
         result: DomainRenameResult,
+        delimiter: RecipientDelimiter,
     ) -> None:
+        self._table = DomainTable().with_delimiter(delimiter)
         self._client, self._operator, self._bar, self._result = client, operator, bar, result
         self._names_created_s = time.monotonic()
         self._messages = self._stalled_runs = 0
@@ -191,7 +200,7 @@ class _DomainRename:
             )
         # Rewriting such an alias would make it refer to itself.
         await _delete_aliases(client, filter(plan.points_back, plan.entries))
-        await _for_each(plan.plan_targets(), lambda change: change.apply(client))
+        await _for_each(plan.plan_targets(), lambda change: change.apply(client, self._table))
         if plan.intents:
             await self._wait_for_gateways(plan)
         if drop_old_addresses:
@@ -206,7 +215,7 @@ class _DomainRename:
             if name not in recorded:
                 await self._client.set_alias(name, [f"@{plan.old}", f"@{plan.new}"])
         # Gateways do not check for the intent each time that they find a less specific name.
-        fold_user = get_delimiter().fold_user
+        fold_user = self._table.delimiter.fold_user
         users = {fold_user(each.name) for each in plan.entries if not get_domain(each.name)}
         moving = (*plan.accounts, *(each.name for each in plan.aliases))
         if any(
@@ -220,11 +229,13 @@ class _DomainRename:
         any. They would reach the successors of those accounts once these have become aliases.
         """
         stale: defaultdict[DirectoryEntry, dict[str, str]] = defaultdict(dict)
-        references = AliasReferences(self._client, plan.entries, ())
+        references = AliasReferences(self._client, plan.entries, self._table)
         for holder, target, _ in await references.find_stale():
             if plan.old in map(get_domain, (holder.name, *holder.targets)):
                 stale[holder][target] = ""
-        await _for_each(stale.items(), lambda each: AliasChange(*each).apply(self._client))
+        await _for_each(
+            stale.items(), lambda each: AliasChange(*each).apply(self._client, self._table)
+        )
         return bool(stale)
 
     async def _create_new_names(self, plan: DomainPlan) -> list[AccountRename]:
@@ -241,6 +252,8 @@ class _DomainRename:
             )
             for name in (*plan.accounts, *plan.unreleased_accounts)
         ]
+        for rename in renames:
+            rename.local_domains = self._table
         # A rename whose copy exists is taken over when its turn comes.
         missing = (each for each in renames if each.new not in plan.copies)
         await _for_each(missing, AccountRename.prepare)

@@ -8,6 +8,7 @@ from functools import partial
 from mailraft.accounts.addresses.directory import canonicalize
 from mailraft.accounts.addresses.rename_intents import CopyMark
 from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.renaming.intents import get_domain, read_account
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.pointers import CONCURRENT_ACCOUNTS_MAX
@@ -23,7 +24,7 @@ async def find_grantee_account(
     client: AsyncClient,
     named: common_pb2.Grantee,
     owner_id: str,
-    domains: Sequence[str],
+    domains: Domains,
     *,
     follow_aliases: bool = True,
 ) -> account_pb2.Account | None:
@@ -33,20 +34,22 @@ async def find_grantee_account(
     """
     if not is_valid_name(named.name):
         return None
+    table = DomainTable.coerce(domains)
+    local_domains = table.local_domains
     domain = "" if "@" in named.name else get_domain(owner_id)
     candidates = [f"{named.name}@{domain}", named.name] if domain else [named.name]
-    if domains and not domain and "@" not in named.name:
-        candidates.append(f"{named.name}@{domains[0]}")
+    if local_domains and not domain and "@" not in named.name:
+        candidates.append(f"{named.name}@{local_domains[0]}")
     for name in candidates:
         try:
             if named.kind == common_pb2.GRANTEE_KIND_GROUP:
                 account = await read_group(client, name)
-                if account is None and domains and canonicalize(name, domains) != fold(name):
-                    account = await read_group(client, canonicalize(name, domains))
+                if account is None and local_domains and canonicalize(name, table) != fold(name):
+                    account = await read_group(client, canonicalize(name, table))
             elif not follow_aliases:
-                account = await find_named_account(client, name, domains)
+                account = await find_named_account(client, name, table)
             else:
-                account_id = await AddressResolver(client, domains).find_login_account(name)
+                account_id = await AddressResolver(client, table).find_login_account(name)
                 account = await read_account(client, account_id) if account_id else None
         except errors.AccountNotAllowedError:
             continue
@@ -56,11 +59,12 @@ async def find_grantee_account(
 
 
 async def find_named_account(
-    client: AsyncClient, name: str, domains: Sequence[str]
+    client: AsyncClient, name: str, domains: Domains
 ) -> account_pb2.Account | None:
     """Return the account that has a name or an address without the help of an alias, or None."""
-    resolver = AddressResolver(client, domains)
-    for each in dict.fromkeys([name, canonicalize(name, domains) if domains else name]):
+    table = DomainTable.coerce(domains)
+    resolver = AddressResolver(client, table)
+    for each in dict.fromkeys([name, canonicalize(name, table) if table.local_domains else name]):
         if (entry := await resolver.find_name(each)) and entry.is_account:
             return await read_account(client, entry.name)
     return None

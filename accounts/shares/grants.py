@@ -329,7 +329,7 @@ async def _look_up(
             return _NamedGrantee(listed[0].grantee if is_allowed else None, exact)
     except (errors.UnavailableError, errors.TimedOutError) as error:
         return _NamedGrantee(None, exact, error)  # A revocation does not need the grantee's shard.
-    account = await find_grantee_account(client, named, owner_id, policy.domains)
+    account = await find_grantee_account(client, named, owner_id, policy.get_table())
     if account is None:
         return _NamedGrantee(None, exact)
     if account.account_id == owner_id:

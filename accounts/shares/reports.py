@@ -7,6 +7,7 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from mailraft.accounts.domains.table import Domains
 from mailraft.accounts.listing import list_accounts
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.errors import UnknownGranteeError
@@ -35,7 +36,7 @@ class GrantDescription(NamedTuple):
 
 
 async def get_named_account(
-    client: AsyncClient, name: str, domains: Sequence[str]
+    client: AsyncClient, name: str, domains: Domains
 ) -> account_pb2.Account:
     """Return the account that has a name or an address. Raises AccountNotFoundError.
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.cluster.cli.output import COMMON_PANEL
 from mailraft.cluster.control.topology.addresses import is_loopback, split_address
 from mailraft.cluster.errors import CertificateError, NotReadyError, SettingsError, UnreachableError
@@ -132,12 +132,7 @@ def resolve_connection(
     return _choose_target(ClusterConnection(server, directory, name, tuple(fallbacks)))
 
 
-def find_recipient_delimiter() -> RecipientDelimiter:
-    """Return the configured recipient delimiter, or else the default one."""
-    return find_configured_delimiter() or DEFAULT_DELIMITER
-
-
-def find_configured_delimiter() -> RecipientDelimiter | None:
+def find_recipient_delimiter() -> RecipientDelimiter | None:
     """Return the recipient delimiter that the environment or `mailraft setup` sets, if any.
 
     Raises SettingsError if the value is not valid or the description cannot be read.

@@ -13,14 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, ParamSpec, cast, 
 
 import typer
 
-from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, use_delimiter
 from mailraft.cluster.cli import reachability
 from mailraft.cluster.cli.connect import (
     CertsOption,
     ClusterConnection,
     InsecureOption,
     ServerOption,
-    find_recipient_delimiter,
     resolve_connection,
 )
 from mailraft.cluster.cli.output import (
@@ -265,10 +263,7 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
                 await session.close()
 
         with report_errors(output):
-            # Operating a cluster must not depend on a setting that only concerns addresses.
-            concerns_mail = function.__module__.startswith("mailraft.cluster.cli.mail.")
-            with use_delimiter(find_recipient_delimiter() if concerns_mail else DEFAULT_DELIMITER):
-                asyncio.run(run())
+            asyncio.run(run())
 
     common = {
         "server": (ServerOption, None),

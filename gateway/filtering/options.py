@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, tzinfo
 
 from mailraft.gateway.filtering.global_scripts import GlobalScripts
@@ -29,3 +29,7 @@ class FilterOptions:
     log_name: Callable[[str], str] = lambda account_id: account_id
     mailbox_autocreate: bool = False
     mailbox_autosubscribe: bool = True
+
+    def with_delimiter(self, characters: str) -> FilterOptions:
+        """Return the options with another recipient delimiter for `:user` and `:detail`."""
+        return replace(self, settings=replace(self.settings, recipient_delimiter=characters))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import replace
 
 from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT, ScriptFailure, append_failure
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
@@ -68,9 +67,7 @@ class MailFilter:
         table = addresses.lookups.table
         # A configured delimiter is already part of the options.
         if table.overrides.delimiter is None and table.policy.etag:
-            options = evaluation.options
-            settings = replace(options.settings, recipient_delimiter=table.delimiter.characters)
-            evaluation.options = replace(options, settings=settings)
+            evaluation.options = evaluation.options.with_delimiter(table.delimiter.characters)
         return FilteredDelivery(
             message,
             recipient,

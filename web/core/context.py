@@ -65,7 +65,6 @@ class WebContext:
             caller.authority,
             policy=SharingPolicy.from_table(table),
             delimiter=table.delimiter,
-            domain_table=table,
             user=user if caller.account_id else None,
             manages_admins=caller.authority.is_global and not caller.token_id,
             master_users=options.logins.master_users,

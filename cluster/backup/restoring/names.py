@@ -15,6 +15,8 @@ from mailraft.accounts.addresses import former_names
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.aliases.references import AliasChange, AliasReferences
 from mailraft.accounts.aliases.storage import create_if_unused
+from mailraft.accounts.domains.cache import read_domain_table
+from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.accounts.logins import web_documents
 from mailraft.client import AsyncClient, Consistency
 from mailraft.cluster.backup.restoring.account import iter_account_ids
@@ -91,7 +93,8 @@ class SavedNames:
         reused = [each for each in self._entries if each.predecessor_deleted_ms]
         if not reused:
             return {}, []
-        references = AliasReferences(client, self._entries, await find_local_domains(client))
+        table = await read_domain_table(client, AddressOverrides(await find_local_domains(client)))
+        references = AliasReferences(client, self._entries, table)
         references.assume(self._entries)
         stale, notes = defaultdict(list), []
         for holder, target, _ in await references.find_stale():

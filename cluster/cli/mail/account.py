@@ -21,7 +21,7 @@ from mailraft.cluster.cli.mail import (
     tables,
 )
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
-from mailraft.cluster.cli.mail.domain_table import load_domain_table
+from mailraft.cluster.cli.mail.domain_table import load_extended_table
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -315,7 +315,7 @@ async def delete(
     from mailraft.accounts.administration import deletions
     from mailraft.accounts.shares.policy import SharingPolicy
 
-    table = await load_domain_table(session, domains or ())
+    table = await load_extended_table(session, domains)
     context = await load_admin_context(session, SharingPolicy.from_table(table))
     report = await deletions.plan_deletion(context, account)
     deletion = report.deletion

@@ -21,9 +21,4 @@ async def load_admin_context(
 
     if policy is None:
         policy = SharingPolicy.from_table(await load_domain_table(session))
-    return AdminContext.for_operator(
-        session.client,
-        policy=policy,
-        delimiter=policy.get_table().delimiter,
-        warn=session.warn,
-    )
+    return AdminContext.for_operator(session.client, policy=policy, warn=session.warn)

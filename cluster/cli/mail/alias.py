@@ -11,6 +11,7 @@ import typer
 
 from mailraft.cluster.cli.mail import references, tables
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import emit
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 
@@ -70,7 +71,8 @@ async def list_aliases(
     """
     from mailraft.accounts.aliases import table as alias_table
 
-    entries = await alias_table.list_aliases(session.client, account)
+    domains = await load_domain_table(session)
+    entries = await alias_table.list_aliases(session.client, account, domains.delimiter)
     documents = [{"alias": name, "targets": targets} for name, targets in entries]
     emit(
         session.output,

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from mailraft.cluster.cli.connect import find_configured_delimiter
-from mailraft.cluster.cli.output import print_warnings
+from mailraft.cluster.cli.connect import find_recipient_delimiter
 from mailraft.cluster.cli.session import CommandSession
 
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ async def load_domain_table(
     from mailraft.accounts.domains.table import AddressOverrides, DomainTable
     from mailraft.wire import errors
 
-    overrides = AddressOverrides(domains or (), find_configured_delimiter(), across_domains or None)
+    overrides = AddressOverrides(domains or (), find_recipient_delimiter(), across_domains or None)
     try:
         return await read_domain_table(session.client, overrides)
     except (errors.PermissionDeniedError, errors.UnauthenticatedError):
@@ -39,5 +38,11 @@ async def load_domain_table(
     except errors.MailraftError as error:
         if required:
             raise
-        print_warnings([f"the stored domains are ignored, because they cannot be read: {error}"])
+        session.warn(f"the stored domains are ignored, because they cannot be read: {error}")
     return DomainTable(overrides)
+
+
+async def load_extended_table(session: CommandSession, added: Sequence[str] | None) -> DomainTable:
+    """Return the cluster's table with local domains in addition to those of the gateways."""
+    table = await load_domain_table(session)
+    return table.with_local_domains([*table.local_domains, *(added or ())])

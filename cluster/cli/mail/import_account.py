@@ -95,7 +95,7 @@ async def import_account(
             path, import_state.max_bytes, options.dialect, excluded
         )
         if options.create:
-            names = new_names or NewNameCheck(client)
+            names = new_names or NewNameCheck(client, domains=context.domain_table)
             print_warnings(await ensure_account(context, account, names, dry_run=options.dry_run))
         writer = client
         if options.dry_run:

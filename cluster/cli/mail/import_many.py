@@ -62,7 +62,7 @@ async def import_accounts(
         raise bulk.NoMatchingAccountError(pattern)
     reports: dict[str, ImportReport] = {}
     context = await load_admin_context(session)
-    new_names = NewNameCheck(session.client)
+    new_names = NewNameCheck(session.client, domains=context.domain_table)
     if options.sharing is not None and not options.dry_run:
         # An owner may be imported before the users with whom it shares.
         for account in sorted(sources.keys() - set(accounts)):

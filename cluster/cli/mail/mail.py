@@ -87,7 +87,7 @@ async def _create_accounts(session: CommandSession, accounts: list[str], *, dry_
     from mailraft.accounts.administration.name_warnings import NewNameCheck
 
     context = await load_admin_context(session)
-    names = NewNameCheck(session.client)
+    names = NewNameCheck(session.client, domains=context.domain_table)
     for account in accounts:
         print_warnings(await ensure_account(context, account, names, dry_run=dry_run))
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import Output, print_text, print_warnings, sanitize
 from mailraft.cluster.cli.session import CommandSession
 
@@ -29,14 +30,16 @@ async def warn_if_new(session: CommandSession, account: str) -> None:
     """Warn of the effects that an account has on other names, unless it exists already."""
     from mailraft.accounts.administration.name_warnings import check_if_new
 
-    print_warnings(await check_if_new(session.client, account))
+    domains = await load_domain_table(session)
+    print_warnings(await check_if_new(session.client, account, domains))
 
 
 async def warn_of_stale(session: CommandSession, account: str = "") -> None:
     """Warn of the targets that receive no mail because their account was deleted and recreated."""
     from mailraft.accounts.aliases.warnings import describe_stale
 
-    print_warnings(await describe_stale(session.client, account))
+    domains = await load_domain_table(session)
+    print_warnings(await describe_stale(session.client, account, domains))
 
 
 def describe(changes: Sequence[AliasChange]) -> list[dict[str, object]]:

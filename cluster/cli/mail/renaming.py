@@ -10,7 +10,7 @@ import typer
 
 from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
-from mailraft.cluster.cli.mail.domain_table import load_domain_table
+from mailraft.cluster.cli.mail.domain_table import load_extended_table
 from mailraft.cluster.cli.output import emit, print_text, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
 from mailraft.common.errors import SettingsError
@@ -49,7 +49,7 @@ async def rename(
     from mailraft.accounts.renaming import account as renaming
 
     client = session.client
-    local = await load_domain_table(session, domains or ())
+    local = await load_extended_table(session, domains)
     if abandon:
         confirm_abandoning(session, account, new, yes=yes, has_options=dry_run or drop_old_address)
         await renaming.abandon_account_rename(client, account, new, domains=local)

@@ -125,7 +125,7 @@ async def grant(
     is_send_only = rights is None and send_as
     letters = None if is_send_only else grants.parse_rights("read" if rights is None else rights)
     policy = await load_policy(session, domains, across_domains=across_domains)
-    account = await reports.get_named_account(session.client, owner, policy.domains)
+    account = await reports.get_named_account(session.client, owner, policy.get_table())
     owner, mailbox_id = (
         account.account_id,
         await _find_mailbox_id(session, account.account_id, mailbox),
@@ -169,7 +169,7 @@ async def revoke(
     if subfolders and mailbox is None:
         raise SettingsError("--subfolders needs --mailbox", WHOLE_ACCOUNT_HINT)
     client, policy = session.client, await load_policy(session, domains, across_domains=True)
-    account = await reports.get_named_account(client, owner, policy.domains)
+    account = await reports.get_named_account(client, owner, policy.get_table())
     owner, mailbox_id = (
         account.account_id,
         await _find_mailbox_id(session, account.account_id, mailbox),
@@ -222,7 +222,7 @@ async def list_(
         listed = await reports.list_all(client)
     else:
         policy = await load_policy(session, domains)
-        account = await reports.get_named_account(client, name, policy.domains)
+        account = await reports.get_named_account(client, name, policy.get_table())
         if owner is None:
             listed = await reports.list_received(client, account)
         else:

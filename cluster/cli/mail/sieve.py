@@ -13,6 +13,7 @@ import typer
 
 from mailraft.accounts.scripts import script_errors
 from mailraft.cluster.cli.mail.account import AccountArgument
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import Output, emit, emit_json, fail, print_text, sanitize
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import ExitCode, SettingsError
@@ -255,7 +256,7 @@ async def print_actions(
     from mailraft.mime.line_ends import convert_to_crlf
 
     _check_script_choice(name, script_file)
-    options = _load_filter_options(config)
+    options = await _load_filter_options(session, config)
     raw = read_message_file(file)
     if raw.startswith(b"From "):  # Mail clients save a message with the separator of an mbox file.
         raw = raw.partition(b"\n")[2]
@@ -310,7 +311,7 @@ async def filter_stored_mail(
     from mailraft.gateway.filtering.stored_mail import StoredMailFilter
 
     _check_script_choice(name, script_file)
-    options = _load_filter_options(config)
+    options = await _load_filter_options(session, config)
     client, level = session.client, Consistency.LINEARIZABLE
     with _report_refusals(session):
         script = await _compile_chosen_script(session, account, name, script_file)
@@ -348,12 +349,19 @@ def _check_script_choice(name: str | None, file: Path | None) -> None:
         raise SettingsError("--name and --script cannot be combined")
 
 
-def _load_filter_options(config: Path | None) -> FilterOptions | None:
-    if config is None:
-        return None
-    from mailraft.cluster.process import gateway, settings
+async def _load_filter_options(session: CommandSession, config: Path | None) -> FilterOptions:
+    from mailraft.gateway.filtering.options import FilterOptions
 
-    return gateway.load_filter_options(settings.load(settings.GatewaySettings, config))
+    options = FilterOptions()
+    if config is not None:
+        from mailraft.cluster.process import gateway, settings
+
+        loaded = settings.load(settings.GatewaySettings, config)
+        options = gateway.load_filter_options(loaded)
+        if loaded.get_delimiter_override() is not None:
+            return options
+    table = await load_domain_table(session)
+    return options.with_delimiter(table.delimiter.characters)
 
 
 async def _compile_chosen_script(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import Output, print_text
 from mailraft.cluster.cli.session import (
     CommandSession,
@@ -109,7 +110,8 @@ async def export_aliases(
 
     _check_domains(domains or [])
     _check_destination(file, force=force)
-    table = await alias_export.export_aliases(session.client, domains or ())
+    hosted = await load_domain_table(session, domains)
+    table = await alias_export.export_aliases(session.client, hosted)
     _write_table(session, file, table, "aliases", dry_run=dry_run)
 
 

@@ -6,10 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from mailraft.accounts.addresses.delimiter import RecipientDelimiter, use_delimiter
+from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.overlaps import OverlapDirectory
 from mailraft.accounts.administration.name_warnings import OVERLAPS_DESCRIBED_MAX, NewNameCheck
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.wire import errors
 
 
@@ -19,9 +20,10 @@ def parse(text):
     return DirectoryEntry(name, not arrow, tuple(filter(None, targets.split(","))))
 
 
-async def find(existing, new):
+async def find(existing, new, delimiter="+"):
     """Return each overlapping name, and whether the new name takes the address from it."""
-    directory = OverlapDirectory(None, map(parse, existing.split()))
+    table = DomainTable().with_delimiter(RecipientDelimiter(delimiter))
+    directory = OverlapDirectory(None, map(parse, existing.split()), table)
     return {each.existing.name: each.takes_over for each in await directory.add(parse(new))}
 
 
@@ -65,10 +67,9 @@ async def test_overlaps(existing, new, expected):
 
 async def test_overlaps_follow_the_recipient_delimiter():
     """Only the configured delimiter makes a name the extended address of another."""
-    with use_delimiter(RecipientDelimiter("-")):
-        assert await find("anna", "anna-maria") == {"anna": True}
-        assert await find("anna", "anna+x") == {}
-        assert await find("anna-request", "anna") == {}
+    assert await find("anna", "anna-maria", "-") == {"anna": True}
+    assert await find("anna", "anna+x", "-") == {}
+    assert await find("anna-request", "anna", "-") == {}
 
 
 async def test_many_names_are_checked_against_each_other():
