@@ -166,7 +166,7 @@ def build(program: Program) -> None:
 def _build_wheels(work: Path, extras: Sequence[str], wheels: Path) -> None:
     python = work / "venv/bin/python"
     source = work / "source"
-    pip = (python, "-m", "pip", "--quiet", "--disable-pip-version-check", "--no-input")
+    pip = (str(python), "-m", "pip", "--quiet", "--disable-pip-version-check", "--no-input")
     _run("create a virtual environment", sys.executable, "-m", "venv", work / "venv")
     for file, arguments in (
         ("build.txt", ("setuptools", "wheel")),

@@ -164,7 +164,24 @@ def test_local_edits_survive_a_change(site: Site) -> None:
     assert "example.net" in settings
     assert "spam_to_junk" in settings
     parameters = host.run("postconf -h message_size_limit virtual_mailbox_domains")
-    assert parameters == "20000000\nexample.org, example.net\n"
+    table = "socketmap:inet:127.0.0.1:2425:domains"
+    assert parameters == f"20000000\nexample.org, example.net, {table}\n"
+
+
+def test_a_stored_domain_needs_no_bundle(site: Site) -> None:
+    """Every host accepts the mail of a domain that a command has added, without a restart."""
+    before = [site.list_processes(each) for each in FIRST_HOSTS]
+    send = (
+        "curl --silent --show-error --upload-file tests/data/plain.eml "
+        "--mail-from stranger@elsewhere.example --mail-rcpt dora@added.example"
+    )
+    assert "RCPT failed" in site.run(f"{send} smtp://mail1 || true")
+    site.run("mailraft domain add added.example; mailraft account create dora@added.example")
+    for host in FIRST_HOSTS:
+        site.run(f"{send} --retry 5 --retry-all-errors smtp://{host}")
+    listing = "mailraft mail list dora@added.example"
+    wait_until(lambda: site.run(listing).count("Harbour") == len(FIRST_HOSTS), "the mail")
+    assert [site.list_processes(each) for each in FIRST_HOSTS] == before
 
 
 def _guess_until_banned(client: Machine, host: Machine) -> None:
