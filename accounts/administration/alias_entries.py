@@ -16,6 +16,7 @@ from mailraft.accounts.administration.deletion_effects import describe_referrers
 from mailraft.accounts.administration.domain_limits import admit_alias, check_hosted
 from mailraft.accounts.administration.errors import NotPermittedError
 from mailraft.accounts.administration.names import parse_new_name
+from mailraft.accounts.administration.targets import check_form, list_doubts
 from mailraft.accounts.aliases import table
 from mailraft.accounts.renaming.intents import read_account
 
@@ -83,6 +84,11 @@ async def parse_entry(
     table.build_entry(name, addresses, before)  # An error makes warnings about the name needless.
     if before is None or not before.is_account:
         parse_new_name(context, name, is_alias=True)
+    added = [each for each in addresses if before is None or each not in before.targets]
+    for each in added:
+        check_form(context, name, each)
+    for each in list_doubts(context, name, added):
+        context.warn(each)
     return ParsedAlias(name, addresses, before)
 
 

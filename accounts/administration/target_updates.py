@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from mailraft.accounts.addresses.directory import DirectoryEntry
+from mailraft.accounts.addresses.typed import extract_address
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import InvalidValueError
-from mailraft.accounts.administration.targets import build_checked_entry
+from mailraft.accounts.administration.targets import build_checked_entry, list_doubts
 from mailraft.accounts.aliases.cleanup import verify_targets
 from mailraft.accounts.aliases.owners import TargetOwners
 from mailraft.wire.addresses import fold
@@ -30,6 +31,7 @@ class TargetUpdate:
         target of a deleted account to the new owner of its name, so such a target is left out.
         """
         before = self._before
+        targets = [each if each in before.targets else extract_address(each) for each in targets]
         if is_edit:
             await self._owners.look_up(before.targets)
             # A form shows international names in another spelling than the stored one.
@@ -48,6 +50,8 @@ class TargetUpdate:
     async def verify(self, stored: DirectoryEntry) -> list[str]:
         """Correct the targets whose owners have gone since the check, and return all warnings."""
         warnings = await verify_targets(self._context.client, stored, self._owners)
+        added = [each for each in stored.targets if each not in self._before.targets]
+        warnings += list_doubts(self._context, stored.name, added)
         return warnings + [
             f"{each} was removed, because it was meant for a deleted account; add it again if "
             "its new owner should receive this mail"
