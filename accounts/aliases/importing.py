@@ -142,7 +142,10 @@ class AliasImport:
             # As in Postfix, the first line for a name counts, even if it cannot be imported.
             first = first_lines.setdefault(key, line.line) if key else line.line
             if line.is_domain:
-                self._add_notice(line, "this is a domain: add it to virtual_mailbox_domains")
+                self._add_notice(
+                    line,
+                    "this is a domain: `mailraft domain add` adds it to virtual_mailbox_domains",
+                )
             elif first != line.line:
                 self._add_notice(line, f"ignored, because line {first} has the same name")
             else:

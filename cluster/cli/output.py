@@ -14,6 +14,7 @@ from typing import Annotated
 
 import typer
 
+from mailraft.cluster.cli.international import show_domains
 from mailraft.cluster.errors import ClusterError, ExitCode, FileError
 from mailraft.wire import errors
 
@@ -108,7 +109,7 @@ def emit(
 
 def emit_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table with columns sized to their contents and numbers aligned to the right."""
-    lines = [list(headers), *([sanitize(str(cell)) for cell in row] for row in rows)]
+    lines = [list(headers), *([sanitize(show_domains(str(cell))) for cell in row] for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(headers))]
     numeric = [
         bool(rows) and all(isinstance(row[c], int) for row in rows) for c in range(len(headers))

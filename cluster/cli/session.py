@@ -21,6 +21,11 @@ from mailraft.cluster.cli.connect import (
     ServerOption,
     resolve_connection,
 )
+from mailraft.cluster.cli.international import (
+    ExactAccountArgument,
+    find_stored_id,
+    has_unicode_domain,
+)
 from mailraft.cluster.cli.output import (
     Output,
     OutputOption,
@@ -257,6 +262,13 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
         async def run() -> None:
             session = CommandSession(role, server, certs, insecure, output)
             try:
+                account = parameters.get("account", "")
+                if has_unicode_domain(account):
+                    stored = await find_stored_id(session.client, account)
+                    if annotations["account"] != ExactAccountArgument:
+                        parameters["account"] = stored
+                    elif stored != account:
+                        session.warn(f"the account with this address has the ID {stored}")
                 await cast("Any", function)(session, **parameters)
                 print_warnings(session.deferred_warnings)
             finally:

@@ -10,6 +10,7 @@ import typer
 
 from mailraft.cluster.backup.time_format import format_time
 from mailraft.cluster.cli.describe import format_size
+from mailraft.cluster.cli.international import ExactAccountArgument
 from mailraft.cluster.cli.mail import (
     account_review,
     bulk,
@@ -79,7 +80,7 @@ def parse_age(age: str) -> int | None:
 @client_command
 async def create(
     session: CommandSession,
-    account: AccountArgument,
+    account: ExactAccountArgument,
     max_bytes: MaxBytesOption = None,
     max_messages: Annotated[
         int | None, typer.Option(min=0, help="Message count quota; 0 means unlimited.")
@@ -299,7 +300,7 @@ app.command("renames")(renaming.list_renames)
 @client_command
 async def delete(
     session: CommandSession,
-    account: AccountArgument,
+    account: ExactAccountArgument,
     domains: references.DomainsOption = None,
     yes: YesOption = False,
     dry_run: DryRunOption = False,

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from mailraft.cluster.cli.international import ExactAccountArgument
 from mailraft.cluster.cli.mail import references
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.domain_table import load_extended_table
@@ -24,7 +25,7 @@ AbandonOption = Annotated[
 @client_command
 async def rename(
     session: CommandSession,
-    account: Annotated[str, typer.Argument(metavar="ACCOUNT", help="Account ID.")],
+    account: ExactAccountArgument,
     new: Annotated[str, typer.Argument(metavar="NEW", help="The new account ID.")],
     domains: references.DomainsOption = None,
     drop_old_address: Annotated[

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from mailraft.accounts.addresses.directory import forwarding_targets
 from mailraft.client import Client, Consistency
 from mailraft.cluster.cli import app
+from mailraft.cluster.cli.output import emit_table
 from mailraft.cluster.errors import ExitCode
 from mailraft.passwords import hashes as passwords
 from served_node import serve_node
@@ -213,3 +214,18 @@ def test_a_hash_that_depends_on_the_name_is_not_exported_under_another() -> None
     assert passwords.to_dovecot(stored, "alice") == field
     with pytest.raises(ValueError, match="earlier name"):
         passwords.to_dovecot(stored, "alicia")
+
+
+def test_an_international_account_is_read_and_typed_in_unicode(admin, monkeypatch, capsys):
+    """Only a terminal gets Unicode, and only a deletion insists on the stored spelling."""
+    stored = "anna@xn--bcher-kva.example"
+    admin.client.create_account(stored)
+    assert admin.run("mailbox", "list", "anna@bücher.example") == admin.run(
+        "mailbox", "list", stored
+    )
+    admin.run("account", "delete", "anna@bücher.example", "--yes", status=ExitCode.NOT_FOUND)
+    emit_table(["ACCOUNT"], [[stored]])
+    assert stored in capsys.readouterr().out
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    emit_table(["ACCOUNT"], [[stored]])
+    assert "anna@bücher.example" in capsys.readouterr().out
