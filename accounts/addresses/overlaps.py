@@ -88,6 +88,7 @@ class OverlapDirectory(DirectorySnapshot):
         self._name_domains.add(self._split(new.name)[1])
         self.hide(new.name)
         shared = dict(self._list_shared_addresses(new.name))
+        shared.pop(new.name, None)
         before = {name: await self.find(address) for name, address in shared.items()}
         self.assume(new)
         overlaps = []

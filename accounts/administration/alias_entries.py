@@ -61,6 +61,9 @@ async def delete_entry(
     """Delete one entry, warn of the aliases that lead to it, and return its name and targets."""
     if not context.is_operator:
         raise NotPermittedError("only an operator can delete an alias without a check of its owner")
+    address = extract_address(name)
+    if address != name and await context.create_resolver().find_name(name) is None:
+        name = address
     name, targets = await table.delete_alias(context.client, name, dry_run=dry_run)
     if await read_account(context.client, name) is None:
         for each in await describe_referrers(context, name):
@@ -82,6 +85,9 @@ async def parse_entry(
         before = await directory.find_name(name)
     addresses = list(map(extract_address, targets))
     table.build_entry(name, addresses, before)  # An error makes warnings about the name needless.
+    for typed, target in zip(targets, addresses, strict=True):
+        if target != typed:
+            context.warn(f"{typed!r} is read as {target}")
     if before is None or not before.is_account:
         parse_new_name(context, name, is_alias=True)
     added = [each for each in addresses if before is None or each not in before.targets]

@@ -57,6 +57,10 @@ class PasswordImportState:
         digest = self._compute_digest(field)
         return (account.account_id, digest) in self._earlier or digest in self._orphaned_digests
 
+    def was_imported_as(self, name: str, field: str) -> bool:
+        """Return whether an earlier run has imported the field into any account with this name."""
+        return (name, self._compute_digest(field)) in self._earlier
+
     def record(self, account: Account, field: str) -> None:
         """Record that a password field was imported into the account."""
         self._digests[_identify(account)] = self._compute_digest(field)

@@ -17,6 +17,7 @@ from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.administration.passwords import store_hash
 from mailraft.accounts.administration.quotas import AccountLimits
+from mailraft.accounts.aliases.former_addresses import FormerAddress
 from mailraft.accounts.logins.import_state import PasswordImportState
 from mailraft.accounts.logins.passwd_file import PasswdEntry
 from mailraft.client import Consistency
@@ -128,6 +129,8 @@ class AccountImport:
         # Writing the same password again would undo a later rehash, change or deletion.
         state, password = self._state, entry.password if stored else ""
         is_unchanged = existing is not None and await self._was_imported(existing, password)
+        if existing is None and state and state.was_imported_as(account, password):
+            await self._check_not_renamed(account)
         written = existing or await self._create_account(entry, account)
         if existing is not None:
             await self._update(entry, account)
@@ -186,6 +189,14 @@ class AccountImport:
             each.name for each in existing
         ):
             raise ValueError(f"the account already has {len(existing)} passwords")
+
+    async def _check_not_renamed(self, account: str) -> None:
+        """Refuse the outdated line of a renamed user, which would split that user's mail."""
+        if former := await FormerAddress.find(self._client, account):
+            raise ValueError(
+                f"the account was renamed to {former.target} after this line was imported: "
+                "change the name in the file"
+            )
 
     async def _create_account(self, entry: PasswdEntry, account: str) -> Account:
         if not self._create:

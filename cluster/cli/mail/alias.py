@@ -92,9 +92,10 @@ async def delete_alias(
 
     Example: mailraft alias delete info@example.org
     """
-    from mailraft.accounts.aliases import table as alias_table
+    from mailraft.accounts.administration.alias_entries import delete_entry
 
-    name, targets = await alias_table.delete_alias(session.client, alias, dry_run=dry_run)
+    context = await load_admin_context(session)
+    name, targets = await delete_entry(context, alias, dry_run=dry_run)
     session.print_result(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)
 
 

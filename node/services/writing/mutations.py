@@ -150,8 +150,8 @@ def prepare_write(
     command, options = command_pb2.Command(), request.write_options
     if grantee_ids := grantees.list_writer_ids(options, request.account_id):
         command.grantee_ids.extend(grantee_ids)
-        level = call.node.cluster.feature_level
-        command.close_disabled_team = level >= feature_levels.DISABLED_TEAMS
+        enabled = call.node.cluster.feature_level
+        command.close_disabled_team = enabled >= feature_levels.DISABLED_TEAMS
         # A stored reply belongs to one principal, whose groups may change between attempts.
         fingerprint = compute_fingerprint("principal", grantee_ids[0], fingerprint)
     command.request_id, command.fingerprint = request.request_id, fingerprint
