@@ -251,6 +251,11 @@ account-model: $(VENV) ## check renames and restores against a model, with deliv
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.account_model.run --minutes $(MINUTES) \
 		$(if $(SEED),--seed $(SEED)) $(if $(COMMANDS),--commands $(COMMANDS))
 
+.PHONY: admin-races
+admin-races: $(VENV) ## check concurrent administration through the CLI and two web processes (MINUTES, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.admin_races.run --minutes $(MINUTES) \
+		$(if $(SEED),--seed $(SEED))
+
 .PHONY: query-model
 query-model: $(VENV) ## check queries, list changes and thread counts against a model (MINUTES, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.sim.query_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

@@ -23,6 +23,8 @@ from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.administration.name_warnings import SEARCHED_NAMES_MAX, NewNameCheck
 from mailraft.accounts.aliases import table as alias_table
 from mailraft.accounts.aliases.alias_file import AliasLine
+from mailraft.accounts.aliases.cleanup import verify_targets
+from mailraft.accounts.aliases.owners import TargetOwners
 from mailraft.accounts.aliases.references import list_entries
 from mailraft.accounts.aliases.table import InvalidAliasError
 from mailraft.common.concurrency import run_concurrently
@@ -107,7 +109,8 @@ class AliasImport:
         await self._check_domains(planned)
         bar.advance(len(lines) - len(planned))
         await run_concurrently(
-            (partial(self._store, each, bar) for each in planned), CONCURRENT_WRITES
+            (partial(self._store, each, addresses.directory, bar) for each in planned),
+            CONCURRENT_WRITES,
         )
         self._report.refused.sort()
         self._report.notices.sort()
@@ -199,7 +202,9 @@ class AliasImport:
                     directory.assume(each.before)
             planned = valid
 
-    async def _store(self, planned: _PlannedAlias, bar: ProgressBar) -> None:
+    async def _store(
+        self, planned: _PlannedAlias, listing: AddressDirectory, bar: ProgressBar
+    ) -> None:
         line, entry, before = planned
         try:
             async with admit_entry(self._bind(line), entry.name, before, dry_run=self._dry_run):
@@ -210,6 +215,13 @@ class AliasImport:
             return
         finally:
             bar.advance(1)
+        if not self._dry_run:
+            # An account may have gone since the listing. Other aliases may not be stored yet.
+            owners = TargetOwners(self._client, listing, entry)
+            await owners.look_up(entry.targets)
+            accounts = entry._replace(targets=tuple(owners.select_accounts()))
+            for warning in await verify_targets(self._client, accounts, owners):
+                self._add_notice(line, f"warning: {warning}")
         if before is not None and before.targets:
             self._report.changed += 1
             self._add_notice(line, f"replaces the targets {' '.join(before.targets)}")

@@ -392,10 +392,14 @@ class AccountRename:
             await asyncio.gather(catching_up, return_exceptions=True)
 
     async def _freeze(self, duration_ms: int) -> None:
-        if self._level >= feature_levels.RENAMES:
-            await self._read_source()
+        async def attempt() -> None:
+            # A run that has just been superseded could not lift its own freeze.
+            source = await self._read_source()
             source_client = self._client.for_incarnation(self.old, self._incarnation)
-            await source_client.update_account(self.old, freeze_ms=duration_ms)
+            await source_client.update_account(self.old, freeze_ms=duration_ms, etag=source.etag)
+
+        if self._level >= feature_levels.RENAMES:
+            await retry_on_conflict(self.old, attempt)
 
     async def _read_source(self) -> account_pb2.Account:
         """Return the old account, or raise RenameSupersededError if another run has marked it.

@@ -11,7 +11,6 @@ from contextlib import suppress
 from typing import Final
 
 from mailraft.accounts.conflicts import retry_on_conflict
-from mailraft.accounts.copy.target import read_state
 from mailraft.accounts.renaming.tracing import find_renamed
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares import names
@@ -44,7 +43,9 @@ class RightsPrecondition:
         """Write one batch of changes, or raise the error of the check."""
 
         async def attempt() -> None:
-            state = await read_state(client, owner_id)
+            # The web process may not list messages, so the session provides the state.
+            await client.get_account(owner_id, consistency=Consistency.LINEARIZABLE)
+            state = client.session.state_of(owner_id)
             grants = await client.list_rights(owner_id, consistency=Consistency.LINEARIZABLE)
             if grants != self._checked:
                 await self._check()

@@ -90,6 +90,9 @@ async def delete_alias(
 ) -> None:
     """Delete an alias. Accounts and their mail are not affected.
 
+    A warning names each other alias that has it as a target. Those keep the target, so that an
+    account or a new alias can take its place.
+
     Example: mailraft alias delete info@example.org
     """
     from mailraft.accounts.administration.alias_entries import delete_entry

@@ -57,6 +57,9 @@ async def run_rounds(site: AdministeredSite, seed: int, minutes: float) -> int:
             f"{each.kind} {each.action}" for each in current.history if each.is_acknowledged
         )
         totals.update(rounds=1, operations=len(current.history), faults=len(faults))
+        totals["unavailable"] += sum(
+            each.detail.startswith(("3 ", "503 ")) for each in current.history
+        )
         totals["checked links"] += checker.decided_links
         if totals["rounds"] % 25 == 0:
             print(_format_counts(totals), flush=True)
@@ -65,6 +68,10 @@ async def run_rounds(site: AdministeredSite, seed: int, minutes: float) -> int:
         if not acknowledged[each]:
             print(f"FAULT: {each} has never succeeded")
             totals["faults"] += 1
+    # No process is stopped, so only a busy machine excuses a few of these.
+    if totals["unavailable"] > totals["operations"] / 50:
+        print("FAULT: too many operations have found the cluster unavailable")
+        totals["faults"] += 1
     print(f"acknowledged {acknowledged.total()}: {_format_counts(acknowledged)}")
     print(f"seed {seed}: {_format_counts(totals)}")
     return totals["faults"]

@@ -50,19 +50,17 @@ async def read_snapshot(client: AsyncClient) -> Snapshot:
         name: accounts[name].quota.max_messages for name in USERS if name in accounts
     }
     _add_targets(snapshot)
-    for name in accounts:
+    for name, account in accounts.items():
         kind = "share" if name in USERS else "group"
         holder = snapshot.people.get(name) or name.removeprefix(names.GROUP_ACCOUNT_PREFIX)
-        for grant in (
-            await client.list_rights(name, consistency=level) if accounts[name].grants else ()
-        ):
+        for grant in await client.list_rights(name, consistency=level):
             member = accounts.get(grant.grantee.name)
             # Nodes honour a grant only for the incarnation that it names.
             if member is None or grant.grantee.incarnation not in ("", member.incarnation):
                 continue
             snapshot.links.add(Link(kind, holder, member.quota.max_messages))
             pointer = (await read_records(client, member.account_id)).pointers.get(name)
-            if pointer is None or pointer.incarnation != accounts[name].incarnation:
+            if pointer is None or pointer.incarnation != account.incarnation:
                 snapshot.faults.append(f"{member.account_id} cannot find its rights in {name}")
     return snapshot
 
