@@ -18,7 +18,7 @@ def format_problem(message: str) -> str:
     """Return the message of a refusal as a sentence without the names of the API's fields."""
     if message.startswith("limit reached: "):
         return f"There can be {message.removeprefix('limit reached: ')}."
-    if "page token" in message:
+    if re.search("page[ _]token", message):
         return _OUTDATED_LIST
     match = _FIELD_PROBLEM.fullmatch(message)
     if match is None:

@@ -22,6 +22,8 @@ from mailraft.web.status import OverallHealth, StatusReport
 from web_site import PASSWORD, run_web_site
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
+# No message on a page names a field of a request or an option of a command.
+API_TERMS = re.compile(r"^[\w.\[\]]+: |[a-z]_[a-z]| --[a-z]")
 ROOT = "root@example.org"
 
 
@@ -72,19 +74,24 @@ async def test_every_page_opens_without_scripts_or_inline_styles(admin):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("text", ["", "\x00\n<i>", "9" * 2000], ids=["empty", "control", "long"])
 async def test_bad_input_causes_no_server_error(site, admin, text):
     """Each route answers a malformed value with a page that does not contain it as markup."""
     fields = "id name account members targets domains hours trash max_bytes confirmation"
-    form = dict.fromkeys([*fields.split(), "message-x"], text)
+    form = dict.fromkeys([*fields.split(), "grantee", "mailbox", "rights", "message-x"], text)
     await site.add_user("input@example.org")
     for route in ROUTES:
         for name in (text, "input@example.org"):
-            query = dict.fromkeys(["search", "cursor", "id", "member", "device"], text[:1100])
+            query = dict.fromkeys(
+                ["search", "cursor", "id", "member", "device", "target"], text[:1100]
+            )
             url = build_url(route.path, name=name, **query)
             reply = await (admin.get(url) if route.method == "GET" else admin.post(url, **form))
             assert reply.status < 500, route.name
             assert "<i>" not in reply.text, route.name
+            refusals = re.findall(r'(?:"alert">|"error">|</h1>\s*<p>)(.+?)</p>', reply.text)
+            assert not list(filter(API_TERMS.search, refusals)), route.name
 
 
 async def test_names_and_subjects_stay_text(site, admin):
