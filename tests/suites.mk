@@ -196,6 +196,10 @@ migration: $(VENV) ## migrate the mail in CORPUS from Dovecot and back (needs ro
 	@MAILRAFT_MOVING_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" $(PYTEST) tests/compat/migration -s
 moving: migration
 
+.PHONY: dovecot-round-trip
+dovecot-round-trip: $(VENV) ## migrate from the Dovecot of Debian 13 and 12, and back (needs root)
+	@$(PYTEST) tests/compat/dovecot_round_trip -s --tb=short
+
 .PHONY: roundtrip
 roundtrip: $(VENV) ## import, export and import again the mail in CORPUS, and compare the bytes
 	@MAILRAFT_ROUNDTRIP_CORPUS="$${CORPUS:+$$(realpath "$$CORPUS")}" \

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from mailraft.common.file_status import exists, is_file
 from mailraft.wire.addresses import MailAddress, ascii_domain, is_valid_domain
 
 INCLUDE_DEPTH_MAX: Final = 10
@@ -158,7 +159,7 @@ def _include(path: Path, entry: AliasLine, parents: tuple[Path, ...]) -> list[st
         raise ValueError(f"too many files are included at :include:{path}")
     entry.included.append(path)
     try:
-        if path.exists() and not path.is_file():
+        if exists(path) and not is_file(path):
             raise ValueError(f":include:{path} is not a regular file")
         with path.open("rb") as file:
             content = file.read(INCLUDE_MAX_BYTES + 1)

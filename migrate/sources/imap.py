@@ -145,6 +145,9 @@ class ImapSource:
         listed, malformed = self._run_command(b"", imap_responses.list_mailboxes)
         for line in malformed:
             yield SkippedItem(repr(line)[1:], "the server's LIST response cannot be parsed")
+        if not listed or (self.master_user and b"INBOX" not in map(bytes.upper, listed)):
+            reason = "the server hides it; a master user needs the setting acl_user in Dovecot"
+            yield SkippedItem(INBOX, reason)
         subscribed = self._run_command(b"", _list_subscribed)
         declared_roles = {
             _ROLES.get(attribute) for attributes, _ in listed.values() for attribute in attributes

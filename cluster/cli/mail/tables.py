@@ -19,6 +19,7 @@ from mailraft.cluster.cli.session import (
 )
 from mailraft.cluster.errors import ExitCode, FileError, SettingsError
 from mailraft.common import private_files
+from mailraft.common.file_status import exists, is_directory, is_file, is_symlink
 from mailraft.common.progress import show_progress
 from mailraft.wire.limits import PAGE_SIZE_MAX
 from mailraft.wire.name_search import is_internal_account
@@ -128,7 +129,7 @@ async def export_accounts(
     force: ReplaceOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Write the accounts as a passwd-file for Dovecot.
+    """Write the accounts as a passwd-file for Dovecot 2.3 or 2.4.
 
     The file holds password hashes, quotas and disabled states, and only its owner can read it.
     Everything that the format cannot express, such as the passwords of devices, is reported. This
@@ -162,11 +163,11 @@ def _check_domains(domains: list[str]) -> None:
 
 
 def _check_destination(file: Path, *, force: bool) -> None:
-    if file.is_symlink() or (file.exists() and not file.is_file()):
+    if is_symlink(file) or (exists(file) and not is_file(file)):
         raise FileError(f"{file} is not a regular file", "name the file to write")
-    if file.exists() and not force:
+    if exists(file) and not force:
         raise FileError(f"{file} exists", "add --force to replace it")
-    if not file.parent.is_dir():
+    if not is_directory(file.parent):
         raise FileError(f"the directory {file.parent} does not exist")
 
 
