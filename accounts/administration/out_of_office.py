@@ -7,7 +7,7 @@ account, such as the members of a team. Those users could also edit its Sieve sc
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import date, datetime, time, timedelta
@@ -21,7 +21,7 @@ from mailraft.accounts.administration.errors import (
     NotPermittedError,
     StateConflictError,
 )
-from mailraft.accounts.logins.gateway_sessions import list_running_gateways
+from mailraft.accounts.logins.gateway_sessions import read_delivery_capabilities
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.renaming.intents import read_account
 from mailraft.accounts.retry import write_once
@@ -36,7 +36,7 @@ from mailraft.accounts.shares.reports import list_received
 from mailraft.client import AsyncClient, Consistency, PutDocument, errors
 from mailraft.common import dates
 from mailraft.v1.account_pb2 import Account
-from mailraft.v1.session_pb2 import GatewayInstance
+from mailraft.v1.cluster_pb2 import GetDeliveryCapabilitiesResponse
 from mailraft.wire import feature_levels, limits
 from mailraft.wire.name_search import is_hidden
 
@@ -85,7 +85,7 @@ async def get_reply(context: AdminContext, account_id: str) -> ReplyStatus:
     # Nodes of 0.6.0 do not let the web process ask for the document.
     has_record = COLLECTION in account.document_collections
     stored = await _read(client, account) if has_record else _StoredReply()
-    gateways = await _list_gateways(context.client)
+    gateways = await _survey_gateways(context.client)
     status = _build_status(account, stored.reply or _build_default(gateways), stored.etag, gateways)
     if stored.etag and stored.reply is None:
         status.warnings.append("the stored reply is damaged and is not sent; save it again")
@@ -109,7 +109,7 @@ async def change_reply(
             "out-of-office replies are available once the administrator has completed the upgrade "
             "with `mailraft upgrade finalize`"
         )
-    gateways = await _list_gateways(context.client)
+    gateways = await _survey_gateways(context.client)
     default = _build_default(gateways)
     for _ in range(_ATTEMPTS_MAX):
         stored = await _read(client, account)
@@ -249,18 +249,17 @@ def _attribute_value_errors(field: str) -> Iterator[None]:
         raise InvalidValueError(str(error), field) from None
 
 
-async def _list_gateways(client: AsyncClient) -> list[GatewayInstance] | None:
-    """Return the running gateways that may deliver mail, or None if they cannot be listed."""
+async def _survey_gateways(client: AsyncClient) -> GetDeliveryCapabilitiesResponse | None:
+    """Return how the running gateways deliver mail, or None if that cannot be read."""
     try:
-        gateways = await list_running_gateways(client, _GATEWAYS_TIMEOUT_S)
+        return await read_delivery_capabilities(client, _GATEWAYS_TIMEOUT_S)
     except errors.MailraftError:
         return None
-    return [each for each in gateways if each.delivery.has_lmtp or not each.HasField("delivery")]
 
 
-def _build_default(gateways: Sequence[GatewayInstance] | None) -> OutOfOfficeReply:
+def _build_default(gateways: GetDeliveryCapabilitiesResponse | None) -> OutOfOfficeReply:
     """Return the reply of an account that has none, in the time zone of the gateways."""
-    zones = {each.delivery.time_zone for each in gateways or ()} - {""}
+    zones = {each.time_zone for each in gateways.settings if each.has_lmtp} if gateways else set()
     return OutOfOfficeReply(time_zone=zones.pop() if len(zones) == 1 else "UTC")
 
 
@@ -268,7 +267,7 @@ def _build_status(
     account: Account,
     reply: OutOfOfficeReply,
     etag: str | None,
-    gateways: Sequence[GatewayInstance] | None,
+    gateways: GetDeliveryCapabilitiesResponse | None,
 ) -> ReplyStatus:
     time_ms = now_ms()
     warnings = list(_find_obstacles(account, gateways)) if reply.is_pending(time_ms) else []
@@ -278,7 +277,9 @@ def _build_status(
     )
 
 
-def _find_obstacles(account: Account, gateways: Sequence[GatewayInstance] | None) -> Iterator[str]:
+def _find_obstacles(
+    account: Account, gateways: GetDeliveryCapabilitiesResponse | None
+) -> Iterator[str]:
     if not keeps_copy(account):
         yield "no reply is sent while the account forwards its mail without keeping a copy"
     quota = account.quota
@@ -290,11 +291,11 @@ def _find_obstacles(account: Account, gateways: Sequence[GatewayInstance] | None
     if gateways is None:
         yield "the gateways could not be listed, so it is unknown whether they can send replies"
         return
-    if not gateways:
-        yield "no reply is sent at present, because no gateway that receives mail is running"
-    current = [each.delivery for each in gateways if each.HasField("delivery")]
-    if len(current) < len(gateways):
+    can_send = [each.has_smtp_relay for each in gateways.settings if each.has_lmtp]
+    if gateways.has_older_gateway:
         yield "a gateway sends no replies until the administrator has upgraded it"
-    if count := sum(not each.has_smtp_relay for each in current):
-        effect = "no reply is sent" if count == len(gateways) else "some replies are not sent"
+    elif not can_send:
+        yield "no reply is sent at present, because no gateway that receives mail is running"
+    if not all(can_send):
+        effect = "some replies are not sent" if any(can_send) else "no reply is sent"
         yield f"{effect} until the administrator has set smtp_relay on all gateways"

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.client.relays import Relay
 from mailraft.v1 import session_pb2 as pb
+from mailraft.v1.cluster_pb2 import GetDeliveryCapabilitiesResponse
+
+_T = TypeVar("_T")
 
 # A step waits this long for one relay before it also uses the next, or does without it.
 HEDGE_DELAY_S: Final = 1.0
@@ -94,6 +97,19 @@ async def list_running_gateways(client: AsyncClient, timeout_s: float) -> list[p
     return list(by_id.values())
 
 
+async def read_delivery_capabilities(
+    client: AsyncClient, timeout_s: float
+) -> GetDeliveryCapabilitiesResponse:
+    """Return how the running gateways deliver mail. Raises MailraftError if no relay responds."""
+    responses = await _ask_relays(
+        client, lambda relay: client.get_delivery_capabilities(relay, deadline_s=timeout_s)
+    )
+    merged = GetDeliveryCapabilitiesResponse()
+    for each in responses.values():
+        merged.MergeFrom(each)
+    return merged
+
+
 def _has_stopped(statuses: Sequence[pb.GatewayStatus]) -> bool:
     is_connected = any(not each.disconnected_ms and not each.stopped for each in statuses)
     return not is_connected and any(each.stopped for each in statuses)
@@ -102,13 +118,18 @@ def _has_stopped(statuses: Sequence[pb.GatewayStatus]) -> bool:
 async def _list_gateways(
     client: AsyncClient, timeout_s: float
 ) -> dict[Relay, pb.ListGatewaysResponse]:
+    return await _ask_relays(
+        client, lambda relay: client.list_gateways(relay, deadline_s=timeout_s)
+    )
+
+
+async def _ask_relays(
+    client: AsyncClient, ask: Callable[[Relay], Coroutine[Any, Any, _T]]
+) -> dict[Relay, _T]:
     """Return the listings of the relays that respond. Raises MailraftError if none does."""
     relays = await client.list_relays()
-    calls = {
-        relay: asyncio.create_task(client.list_gateways(relay, deadline_s=timeout_s))
-        for relay in relays
-    }
-    listings: dict[Relay, pb.ListGatewaysResponse] = {}
+    calls = {relay: asyncio.create_task(ask(relay)) for relay in relays}
+    listings: dict[Relay, _T] = {}
     try:
         pending = set(calls.values())
         while pending:

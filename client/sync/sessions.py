@@ -33,9 +33,19 @@ class SessionCalls(ClientBase):
     def list_gateways(
         self, relay: Relay, *, deadline_s: float | None = None
     ) -> session_pb2.ListGatewaysResponse:
-        """Return the gateways that a relay knows. This requires the role operator or web."""
+        """Return the gateways that a relay knows. This requires an operator's certificate."""
         request = relay.address(session_pb2.ListGatewaysRequest())
         response: session_pb2.ListGatewaysResponse = self._send(
+            request, deadline_s or self._settings.deadline_s
+        )
+        return response
+
+    def get_delivery_capabilities(
+        self, relay: Relay, *, deadline_s: float | None = None
+    ) -> cluster_pb2.GetDeliveryCapabilitiesResponse:
+        """Return how the gateways that are connected to a relay deliver mail."""
+        request = relay.address(cluster_pb2.GetDeliveryCapabilitiesRequest())
+        response: cluster_pb2.GetDeliveryCapabilitiesResponse = self._send(
             request, deadline_s or self._settings.deadline_s
         )
         return response

@@ -67,6 +67,7 @@ def create_services(
     runner = QueryRunner(steps, query_cache or QueryCache(), index)
     structures = StructureService()
     accounts = AccountHandler()
+    relay = SessionRelay(node, stopping)
     services = [
         bind_service("AccountService", accounts, NameSearchHandler()),
         bind_service("MailboxService", mailboxes, MailboxReadHandler(runner), recoverable),
@@ -102,13 +103,13 @@ def create_services(
             NameLookupHandler(accounts),
         ),
         bind_service("RightsService", rights),
-        bind_service("SessionService", SessionRelay(node, stopping)),
+        bind_service("SessionService", relay),
     ]
     services = [guard_service(stale_routes.guard_reads(each)) for each in services]
     return [
         *services,
         bind_service("BatchService", BatchHandler(services)),
-        guard_service(bind_service("ClusterService", ClusterHandler(node, maps, version))),
+        guard_service(bind_service("ClusterService", ClusterHandler(node, maps, version), relay)),
     ]
 
 

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall, NodeBackend
-from mailraft.v1 import common_pb2
+from mailraft.v1 import cluster_pb2, common_pb2
 from mailraft.v1 import session_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits
 
@@ -73,6 +73,19 @@ class SessionRelay:
             if not each.streams:
                 status.disconnected_ms = max(1, int((now_s - each.last_seen_s) * 1000))
         return response
+
+    async def GetDeliveryCapabilities(
+        self, request: cluster_pb2.GetDeliveryCapabilitiesRequest, call: HandlerCall
+    ) -> cluster_pb2.GetDeliveryCapabilitiesResponse:
+        self._check_available(request, call)
+        running = [
+            each.instance for each in self._gateways.values() if each.streams and not each.stopped
+        ]
+        reported = [each.delivery for each in running if each.HasField("delivery")]
+        distinct = {each.SerializeToString(): each for each in reported}
+        return cluster_pb2.GetDeliveryCapabilitiesResponse(
+            settings=distinct.values(), has_older_gateway=len(reported) < len(running)
+        )
 
     async def QueryGateway(
         self, request: pb.QueryGatewayRequest, call: HandlerCall

@@ -20,6 +20,7 @@ from mailraft.cluster.cli.mail.uidl_options import IMAP_UIDL_NOTE, needs_guids
 from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.errors import ClusterError
 from mailraft.common.progress import show_progress
+from mailraft.migrate.document_files import list_companion_files
 from mailraft.migrate.files import MboxDialect
 from mailraft.migrate.global_acl import GlobalAcl
 from mailraft.migrate.imports.account import ImportAccount
@@ -82,7 +83,7 @@ async def import_account(
         check_source_exists(path)  # Fail before creating a state file next to the source.
         found, document_file = find_scripts(path), find_document_file(path)
     excluded = {file for each in (found, scripts) if each for file in each.files}
-    excluded |= {document_file.absolute()} if document_file else set()
+    excluded |= list_companion_files(document_file) if document_file else set()
     # With --mailbox, the source is an archive whose filters must not apply to the account.
     if not (scripts or options.no_sieve or options.mailbox):
         scripts = found

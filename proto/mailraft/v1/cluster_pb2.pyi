@@ -15,6 +15,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from mailraft.v1 import common_pb2 as _common_pb2
+from mailraft.v1 import session_pb2 as _session_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -1128,3 +1129,52 @@ class Limits(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Limits: _TypeAlias = Limits  # noqa: Y015
+
+@_typing.final
+class GetDeliveryCapabilitiesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDeliveryCapabilitiesRequest: _TypeAlias = GetDeliveryCapabilitiesRequest  # noqa: Y015
+
+@_typing.final
+class GetDeliveryCapabilitiesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    HAS_OLDER_GATEWAY_FIELD_NUMBER: _builtins.int
+    has_older_gateway: _builtins.bool
+    """Whether a connected gateway is older than release 0.7.0, and reports no settings."""
+    @_builtins.property
+    def settings(self) -> _containers.RepeatedCompositeFieldContainer[_session_pb2.GatewayDelivery]:
+        """The distinct settings of the gateways that are connected to the relay."""
+
+    def __init__(
+        self,
+        *,
+        settings: _abc.Iterable[_session_pb2.GatewayDelivery] | None = ...,
+        has_older_gateway: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_older_gateway", b"has_older_gateway", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDeliveryCapabilitiesResponse: _TypeAlias = GetDeliveryCapabilitiesResponse  # noqa: Y015

@@ -69,6 +69,11 @@ class ClusterServiceStub:
                 request_serializer=mailraft_dot_v1_dot_cluster__pb2.GetCapabilitiesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_cluster__pb2.GetCapabilitiesResponse.FromString,
                 _registered_method=True)
+        self.GetDeliveryCapabilities = channel.unary_unary(
+                '/mailraft.v1.ClusterService/GetDeliveryCapabilities',
+                request_serializer=mailraft_dot_v1_dot_cluster__pb2.GetDeliveryCapabilitiesRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_cluster__pb2.GetDeliveryCapabilitiesResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServiceServicer:
@@ -125,6 +130,14 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetDeliveryCapabilities(self, request, context):
+        """Returns how the running gateways deliver mail, without identifying them. The request names a
+        relay, like those of SessionService.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -162,6 +175,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.GetCapabilities,
                     request_deserializer=mailraft_dot_v1_dot_cluster__pb2.GetCapabilitiesRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_cluster__pb2.GetCapabilitiesResponse.SerializeToString,
+            ),
+            'GetDeliveryCapabilities': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDeliveryCapabilities,
+                    request_deserializer=mailraft_dot_v1_dot_cluster__pb2.GetDeliveryCapabilitiesRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_cluster__pb2.GetDeliveryCapabilitiesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -353,6 +371,33 @@ class ClusterService:
             '/mailraft.v1.ClusterService/GetCapabilities',
             mailraft_dot_v1_dot_cluster__pb2.GetCapabilitiesRequest.SerializeToString,
             mailraft_dot_v1_dot_cluster__pb2.GetCapabilitiesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDeliveryCapabilities(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.ClusterService/GetDeliveryCapabilities',
+            mailraft_dot_v1_dot_cluster__pb2.GetDeliveryCapabilitiesRequest.SerializeToString,
+            mailraft_dot_v1_dot_cluster__pb2.GetDeliveryCapabilitiesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -55,6 +55,10 @@ class ClusterServiceStub:
     """
     GetCapabilities: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetCapabilitiesRequest, _cluster_pb2.GetCapabilitiesResponse]
     """Returns the server's limits, allowed consistency and acknowledgement levels, and features."""
+    GetDeliveryCapabilities: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetDeliveryCapabilitiesRequest, _cluster_pb2.GetDeliveryCapabilitiesResponse]
+    """Returns how the running gateways deliver mail, without identifying them. The request names a
+    relay, like those of SessionService.
+    """
 
 @_typing.type_check_only
 class ClusterServiceAsyncStub(ClusterServiceStub):
@@ -77,6 +81,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """
     GetCapabilities: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetCapabilitiesRequest, _cluster_pb2.GetCapabilitiesResponse]  # type: ignore[assignment]
     """Returns the server's limits, allowed consistency and acknowledgement levels, and features."""
+    GetDeliveryCapabilities: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetDeliveryCapabilitiesRequest, _cluster_pb2.GetDeliveryCapabilitiesResponse]  # type: ignore[assignment]
+    """Returns how the running gateways deliver mail, without identifying them. The request names a
+    relay, like those of SessionService.
+    """
 
 class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -138,5 +146,15 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.GetCapabilitiesResponse, _abc.Awaitable[_cluster_pb2.GetCapabilitiesResponse]]:
         """Returns the server's limits, allowed consistency and acknowledgement levels, and features."""
+
+    @_abc_1.abstractmethod
+    def GetDeliveryCapabilities(
+        self,
+        request: _cluster_pb2.GetDeliveryCapabilitiesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.GetDeliveryCapabilitiesResponse, _abc.Awaitable[_cluster_pb2.GetDeliveryCapabilitiesResponse]]:
+        """Returns how the running gateways deliver mail, without identifying them. The request names a
+        relay, like those of SessionService.
+        """
 
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

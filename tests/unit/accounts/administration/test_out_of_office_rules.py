@@ -17,7 +17,8 @@ from mailraft.accounts.renaming.account import AccountRename
 from mailraft.accounts.scripts.out_of_office import OutOfOfficeReply
 from mailraft.client import errors
 from mailraft.sieve import Context, Message, Vacation, compile_script, run
-from mailraft.v1.session_pb2 import GatewayDelivery, GatewayInstance
+from mailraft.v1.cluster_pb2 import GetDeliveryCapabilitiesResponse as Capabilities
+from mailraft.v1.session_pb2 import GatewayDelivery
 from renamed_site import open_site
 from sharing_steps import create_accounts, create_group, share
 
@@ -83,20 +84,20 @@ async def test_a_reply_needs_a_finalized_upgrade(tmp_path, monkeypatch):
 
 async def test_each_obstacle_is_named(operator, monkeypatch):
     """A reply has no warning only if all gateways that receive mail can send it."""
-    sending = GatewayInstance(delivery=GatewayDelivery(has_lmtp=True, has_smtp_relay=True))
+    sending = GatewayDelivery(has_lmtp=True, has_smtp_relay=True)
     listing = AsyncMock()
-    monkeypatch.setattr(out_of_office, "list_running_gateways", listing)
+    monkeypatch.setattr(out_of_office, "read_delivery_capabilities", listing)
     for cause, outcome in {
-        "no gateway": [],
-        "upgraded": [sending, GatewayInstance()],
-        "smtp_relay": [sending, GatewayInstance(delivery=GatewayDelivery(has_lmtp=True))],
+        "no gateway": Capabilities(),
+        "upgraded": Capabilities(settings=[sending], has_older_gateway=True),
+        "smtp_relay": Capabilities(settings=[sending, GatewayDelivery(has_lmtp=True)]),
         "unknown": errors.UnavailableError("down"),
     }.items():
         listing.side_effect = [outcome]
         (warning,) = (await turn_on(operator)).warnings
         assert cause in warning
     listing.side_effect = None
-    listing.return_value = [sending, GatewayInstance(delivery=GatewayDelivery())]
+    listing.return_value = Capabilities(settings=[sending, GatewayDelivery()])
     assert not (await turn_on(operator)).warnings
     await operator.client.append(ANN, [b"Subject: a\r\n\r\nb\r\n"])
     await operator.client.update_account(ANN, max_bytes=1)

@@ -18,6 +18,7 @@ from filtered_mail import (
 )
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.out_of_office import ReplyChange, change_reply
+from mailraft.accounts.logins.gateway_sessions import read_delivery_capabilities
 from mailraft.accounts.scripts.out_of_office import DOCUMENT, OutOfOfficeReply
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient, MailboxRole, PutDocument
@@ -147,3 +148,16 @@ async def test_the_record_is_read_only_after_a_change(store, gateway, monkeypatc
     for user in (plain, returned) * 2:
         assert await gateway.send(make_message(user.address), user.address) == [DELIVERED]
     assert readers == [returned.name]
+
+
+async def test_a_gateway_reports_that_it_can_reply(gateway):
+    """The warnings and the default time zone rest on this report."""
+    async with asyncio.timeout(60):
+        while True:
+            reported = await read_delivery_capabilities(gateway.client, 30)
+            if reported.settings:
+                break
+            await asyncio.sleep(0.05)
+    (settings,) = reported.settings
+    assert (settings.has_lmtp, settings.has_smtp_relay, settings.time_zone) == (True, True, "UTC")
+    assert not reported.has_older_gateway
