@@ -190,3 +190,16 @@ async def test_international_targets_reach_postfix_in_ascii(store, gateway):
     await store.set_alias("list@example.org", ["Jo@bücher.example", "@bücher.example"])
     expected = "OK Jo@xn--bcher-kva.example, list@xn--bcher-kva.example"
     assert await gateway.look_up("aliases", "list@example.org") == expected
+
+
+async def test_the_stored_policy_allows_shares_across_domains(store, gateway):
+    """A running gateway applies the changed rule to SETACL."""
+    for is_allowed, expected in ((False, "NO"), (True, "OK")):
+        policy = await DomainStore(store).get_policy()
+        await DomainStore(store).set_policy(replace(policy, share_across_domains=is_allowed))
+        async with gateway.connect("imap") as (reader, writer):
+            session = ImapTestClient(reader, writer)
+            await session.read_line()
+            await session.ok("LOGIN alice secret")
+            response = await session("SETACL INBOX anna@alias.example lr")
+        assert expected in response[-1].split()[:2]
