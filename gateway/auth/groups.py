@@ -12,13 +12,14 @@ from typing import Final
 from cachetools import LRUCache, TTLCache
 
 from mailraft.accounts.addresses.directory import UnusableNameError
+from mailraft.accounts.domains.table import SUBSTITUTE_DOMAIN
 from mailraft.accounts.shares.external_groups import ExternalMemberships
 from mailraft.accounts.shares.grantees import is_valid_name
 from mailraft.client import AsyncClient, errors
 from mailraft.common.concurrency import run_concurrently
 from mailraft.gateway.auth.authenticator import Authenticator, BackendUnavailableError
 from mailraft.gateway.auth.calls import BackendCalls
-from mailraft.gateway.auth.identity import SUBSTITUTE_DOMAIN, IdentityResolver
+from mailraft.gateway.auth.identity import IdentityResolver
 from mailraft.gateway.auth.recipients import BackendUser
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1.common_pb2 import Principal

@@ -113,9 +113,9 @@ async def test_a_domain_from_a_page_receives_mail(tmp_path):
         await client.create_account(ANNA)
         assert await send(postfix, ANNA) == 250
         assert await send(postfix, "nobody@tenant.example") == 550
-        assert (await admin.post("/admin/domains/suspend", name="tenant.example")).status == 303
+        assert (await admin.post("/admin/domains/suspend?name=tenant.example")).status == 303
         assert await send(postfix, ANNA) == 450
-        assert (await admin.post("/admin/domains/resume", name="tenant.example")).status == 303
+        assert (await admin.post("/admin/domains/resume?name=tenant.example")).status == 303
 
         await nodes.stop(3)
         groups = {each.group for node in nodes.running.values() for each in node.replicas()}
