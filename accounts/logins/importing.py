@@ -129,9 +129,7 @@ class AccountImport:
         # Writing the same password again would undo a later rehash, change or deletion.
         state, password = self._state, entry.password if stored else ""
         is_unchanged = existing is not None and await self._was_imported(existing, password)
-        if existing is None and state and state.was_imported_as(account, password):
-            await self._check_not_renamed(account)
-        written = existing or await self._create_account(entry, account)
+        written = existing or await self._create_account(entry, account, password)
         if existing is not None:
             await self._update(entry, account)
         if not self._dry_run:
@@ -198,7 +196,9 @@ class AccountImport:
                 "change the name in the file"
             )
 
-    async def _create_account(self, entry: PasswdEntry, account: str) -> Account:
+    async def _create_account(self, entry: PasswdEntry, account: str, password: str) -> Account:
+        if self._state and self._state.was_imported_as(account, password):
+            await self._check_not_renamed(account)
         if not self._create:
             raise ValueError("the account does not exist: use --create")
         wanted = AccountLimits(entry.max_bytes, entry.max_messages)
