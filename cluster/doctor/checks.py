@@ -9,6 +9,7 @@ from mailraft.cluster.doctor.clock import check_clock
 from mailraft.cluster.doctor.cold_storage import check_cold_storage
 from mailraft.cluster.doctor.delivery import check_delivery
 from mailraft.cluster.doctor.disks import check_disks
+from mailraft.cluster.doctor.domains import check_domains
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.health import check_cluster
 from mailraft.cluster.doctor.host import DiagnosedHost
@@ -39,6 +40,7 @@ CHECKS: Mapping[str, Check] = {
     "cold": check_cold_storage,
     "web": check_web,
     "postfix": check_postfix,
+    "domains": check_domains,
     "delivery": check_delivery,
     "dns": check_dns,
 }

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.cluster.local.runfile import RUN_FILE
 from mailraft.cluster.process import compose, settings
@@ -97,6 +98,8 @@ class DiagnosedHost:
     load_errors: dict[ProcessFile, SettingsError] = field(default_factory=dict)
     name_server: tuple[str, int] | None = None  # This replaces the resolver of the host.
     domains: list[str] = field(default_factory=list)  # These replace the gateway's in DNS checks.
+    stored_domains: DomainTable | None = None  # The first check that needs them reads them.
+    domains_failure: str = ""
 
     def get_user(self, file: ProcessFile) -> str:
         """Return the name of the user that runs a process."""

@@ -15,6 +15,7 @@ from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.postfix import find_gateway
 from mailraft.cluster.doctor.postfix_instance import Postfix
 from mailraft.cluster.doctor.programs import ProgramError
+from mailraft.cluster.doctor.stored_domains import read_stored_domains
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.fields import is_local_listener
@@ -25,7 +26,9 @@ from mailraft.web.dns_records import (
     list_records,
     parse_dns_name,
 )
+from mailraft.wire.addresses import ascii_domain
 
+_STORED_DOMAINS_MAX = 20  # Each domain takes a dozen queries.
 # The public DNS has no usable records for these names (RFC 2606, RFC 6762, RFC 8375).
 _RESERVED = re.compile(
     r"(.*\.)?(example\.(com|net|org)|example|test|invalid|localhost|local|internal|home\.arpa)\.?",
@@ -39,7 +42,14 @@ def check_dns(host: DiagnosedHost) -> Iterator[Finding]:
         yield Finding.skipped("DNS", "this host runs no gateway")
         return
     gateway = find_gateway(host) or gateways[0]
-    if not (domains := host.domains or ([] if host.is_local_cluster else gateway.domains)):
+    domains = host.domains
+    if not domains and not host.is_local_cluster:
+        stored = _list_stored_domains(host, gateway)
+        domains = [*gateway.domains, *stored[:_STORED_DOMAINS_MAX]]
+        if unchecked := stored[_STORED_DOMAINS_MAX:]:
+            message = f"{len(unchecked):,} of the stored domains are not checked"
+            yield Finding.skipped("DNS", message, "name them with --domain")
+    if not domains:
         yield Finding.skipped("DNS", "the gateway has no public domain, and --domain names none")
     lookup = None
     for domain in domains:
@@ -55,6 +65,13 @@ def check_dns(host: DiagnosedHost) -> Iterator[Finding]:
         except DnsLookupError as error:
             yield Finding.warning(domain, f"the check has stopped, because {error}", LOOKUP_ADVICE)
             return
+
+
+def _list_stored_domains(host: DiagnosedHost, gateway: GatewaySettings) -> list[str]:
+    table = read_stored_domains(host)
+    if table is None:  # The check `domains` reports this.
+        return []
+    return sorted(table.records.keys() - set(map(ascii_domain, gateway.domains)))
 
 
 def _check_domain(

@@ -10,11 +10,13 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
+from mailraft.accounts.domains.table import DomainTable
 from mailraft.cluster.doctor.findings import Finding, Status
 from mailraft.cluster.doctor.host import DiagnosedHost
 from mailraft.cluster.doctor.ports import to_local_address
 from mailraft.cluster.doctor.postfix_instance import Postfix, find_delay_reason, split_list
 from mailraft.cluster.doctor.programs import ProgramError, find_program
+from mailraft.cluster.doctor.stored_domains import read_stored_domains
 from mailraft.cluster.process.preflight.listeners import is_overlapping
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.setup.host_files import POSTFIX_LIMITS
@@ -27,6 +29,7 @@ _MAPS = {
 }
 _TRANSPORTS = ("virtual_transport", "mailbox_transport", "local_transport")
 _TOKEN_LIMITS = ("line_length_limit", "smtpd_sasl_response_limit")
+_CHECKED_DOMAINS_MAX = 20  # Each check runs postmap(1).
 _DOMAIN = re.compile(r"\w[\w.-]*")
 
 
@@ -57,7 +60,17 @@ def check_postfix(host: DiagnosedHost) -> Iterator[Finding]:
         return
     if postfix.warnings:
         yield Finding.warning("postconf", postfix.warnings, "correct main.cf or master.cf")
+    if gateway.get_delimiter_override() is None and (table := read_stored_domains(host)):
+        delimiter = table.policy.recipient_delimiter
+        gateway = gateway.model_copy(update={"recipient_delimiter": delimiter})
     yield from _PostfixChecks(postfix, gateway).run()
+
+
+def check_stored_domains(host: DiagnosedHost, table: DomainTable) -> Iterator[Finding]:
+    """Check that Postfix passes the mail of the stored domains to the gateway."""
+    if gateway := find_gateway(host):
+        checks = _PostfixChecks(Postfix(host.postfix_directory), gateway)
+        yield from checks.check_stored_domains(table)
 
 
 def find_route_to_gateway(
@@ -118,6 +131,38 @@ class _PostfixChecks:
                 advice = self._advise(f"{name}={file or 'FILE'}")
                 yield Finding.failed(name, f"{path} does not exist", advice)
         yield self._check_queue()
+
+    def check_stored_domains(self, table: DomainTable) -> Iterator[Finding]:
+        postfix = self._postfix
+        address = self._gateway.postfix_maps_address
+        names = sorted(table.records.keys() - set(map(ascii_domain, self._gateway.domains)))
+        entries = postfix.list_values(self.domain_parameter)
+        has_table = any(each.endswith(":domains") for each in entries)
+        unlisted = [each for each in names if each not in entries]
+        if address and unlisted and not has_table:
+            value = ",".join(
+                [*self._list_domain_entries(), f"socketmap:{_format_endpoint(address)}:domains"]
+            )
+            is_accepted = postfix.lists_domain(self.domain_parameter, unlisted[0])
+            yield Finding(
+                Status.WARNING if is_accepted else Status.FAILED,
+                self.domain_parameter,
+                f"Postfix does not look up the stored domains, such as {unlisted[0]}",
+                self._advise(f"{self.domain_parameter}={value}"),
+            )
+            return
+        # The table treats all domains alike, but mydestination takes precedence over it.
+        local = {each.lower() for each in postfix.list_values("mydestination")}
+        checked = {*unlisted[:_CHECKED_DOMAINS_MAX], *local.intersection(names)}
+        yield from map(self._check_domain, sorted(checked))
+        if not has_table and unlisted[_CHECKED_DOMAINS_MAX:]:
+            message = f"only the first {_CHECKED_DOMAINS_MAX} stored domains were looked up"
+            yield Finding.skipped(self.domain_parameter, message)
+
+    def _list_domain_entries(self) -> list[str]:
+        # The default of the parameter is $virtual_mailbox_maps, which cannot list domains.
+        entries = self._postfix.list_values(self.domain_parameter)
+        return [each for each in entries if "socketmap:" not in each or each.endswith(":domains")]
 
     def _check_bare_newlines(self) -> Iterator[Finding]:
         name = "smtpd_forbid_bare_newline"
@@ -180,8 +225,7 @@ class _PostfixChecks:
                 return Finding.ok(domain, f"the domain is in {parameter}")
         except ProgramError as error:
             return Finding.failed(domain, str(error), f"correct mydestination or {parameter}")
-        # The default of the parameter is $virtual_mailbox_maps, which cannot list domains.
-        others = [each for each in postfix.list_values(parameter) if "socketmap:" not in each]
+        others = self._list_domain_entries()
         advice = self._advise(f"{parameter}={','.join([*others, domain])}")
         return Finding.failed(domain, f"the domain is not in {parameter}", advice)
 

@@ -12,6 +12,7 @@ import typer
 
 from mailraft.cluster.cli.mail import domain_dns, domain_settings, renaming
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.mail.web_options import WebKeyOption, open_records
 from mailraft.cluster.cli.output import emit, print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, YesOption, client_command
@@ -47,7 +48,7 @@ async def list_(session: CommandSession) -> None:
     entries = [e for e in await list_entries(session.client) if not is_internal_account(e.name)]
     accounts = Counter(get_domain(each.name) for each in entries if each.is_account)
     aliases = Counter(get_domain(each.name) for each in entries if not each.is_account)
-    table = (await load_admin_context(session)).domain_table
+    table = await load_domain_table(session, required=True)
     documents = []
     rows = []
     for name in sorted({*accounts, *aliases, *table.records, *table.overrides.ascii_domains}):

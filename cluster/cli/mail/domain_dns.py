@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Annotated
 
 import typer
 
+from mailraft.accounts.addresses.typed import parse_domain
 from mailraft.cluster.cli.connect import find_setup_directory
 from mailraft.cluster.cli.output import (
     Output,
@@ -15,11 +18,14 @@ from mailraft.cluster.cli.output import (
     print_warnings,
     report_errors,
 )
-from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.cli.session import CommandSession
+from mailraft.cluster.errors import ClusterError, SettingsError
 from mailraft.common.file_status import exists
 from mailraft.web import dns_records as records
 from mailraft.web.endpoints import MailEndpoints, MailProtocol
 from mailraft.wire.addresses import ascii_domain
+
+_CLUSTER_TIMEOUT_S = 5.0
 
 
 def dns(
@@ -41,8 +47,8 @@ def dns(
     """Print the MX, SPF, DMARC, SRV and autoconfig records of a domain.
 
     They have the syntax of a zone file. The server is the one that `mailraft setup` describes, or
-    else mail.DOMAIN with the standard ports. The command contacts neither the cluster nor the DNS.
-    `mailraft doctor` checks the published records.
+    else mail.DOMAIN with the standard ports. The command also works without a cluster.
+    `mailraft doctor` checks the published records. Each domain also needs a DKIM key.
 
     Example: mailraft domain dns example.org
 
@@ -51,6 +57,8 @@ def dns(
     with report_errors(output):
         if no_web and web_host is not None:
             raise SettingsError("--web-host and --no-web contradict each other")
+        with suppress(ValueError):  # The next check reports the mistake.
+            domain = parse_domain(domain)
         domain = records.parse_dns_name(domain)
         server = _find_server(domain) if hostname is None else records.assume_server(hostname)
         if pop3 and not server.endpoints.choose(MailProtocol.POP3):
@@ -80,10 +88,26 @@ def _find_server(domain: str) -> records.PublicServer:
 
     description = DescriptionFile(directory.description, DescriptionChanges()).description
     if domain not in map(ascii_domain, description.domains):
-        command = f"mailraft setup {directory.path.resolve()} --domain {domain}"
-        print_warnings([f"the server does not accept mail for {domain} yet; run `{command}`"])
+        print_warnings(asyncio.run(_check_stored(domain)))
     return records.PublicServer(
         description.hostname,
         web_process.list_endpoints(description),
         web_process.find_web_url(description),
     )
+
+
+async def _check_stored(domain: str) -> list[str]:
+    """Return a warning unless the cluster is known to store a domain."""
+    from mailraft.accounts.domains.store import DomainStore
+    from mailraft.wire.errors import MailraftError
+
+    command = f"mailraft domain add {domain}"
+    session = CommandSession("client", None, None, insecure=False, output=Output.TABLE)
+    try:
+        async with asyncio.timeout(_CLUSTER_TIMEOUT_S):
+            record = await DomainStore(session.client).get(domain)
+    except (ClusterError, MailraftError, TimeoutError):
+        return [f"the cluster does not respond; it accepts this domain only after `{command}`"]
+    finally:
+        await session.close()
+    return [] if record else [f"the server does not accept mail for {domain} yet; run `{command}`"]

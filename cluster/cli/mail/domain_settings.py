@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final, cast
 import typer
 
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
+from mailraft.cluster.cli.mail.domain_table import load_domain_table
 from mailraft.cluster.cli.output import print_warnings
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.common.errors import SettingsError
@@ -197,9 +198,9 @@ async def policy(
     Example: mailraft domain policy --recipient-delimiter +-
     """
     from mailraft.accounts.administration import domains
-    from mailraft.accounts.domains.store import DomainStore
 
-    stored = await DomainStore(session.client).get_policy()
+    table = await load_domain_table(session, required=True)
+    stored = table.policy
     former_delimiter = stored.recipient_delimiter
     if recipient_delimiter is not None or share_across_domains is not None:
         stored = await domains.update_policy(
@@ -220,6 +221,11 @@ async def policy(
         "recipient_delimiter": stored.recipient_delimiter,
         "share_across_domains": stored.share_across_domains,
     }
+    print_warnings(
+        f"the gateways' setting {name} = {configured!r} overrides the policy"
+        for name, value in document.items()
+        if (configured := getattr(table.published, name)) not in (None, value)
+    )
     session.print_result(line, document, dry=dry_run)
 
 

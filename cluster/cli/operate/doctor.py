@@ -70,7 +70,9 @@ def doctor(
     """Check this host, and say how to fix each failure.
 
     The checks are settings, certificates, clock, disks, units, ports, cluster, processes, services,
-    cold, web, postfix, delivery and dns. The delivery check sends a message through Postfix to a
+    cold, web, postfix, domains, delivery and dns.
+
+    The delivery check sends a message through Postfix to a
     temporary account, reads it over IMAP, and deletes the account. On an installed host, run the
     command as root. The exit status is 1 if a check has failed, and 0 if there are at most
     warnings.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import subprocess
+import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,8 @@ import pytest_asyncio
 
 import postfix_instance
 from doctor_host import DOMAIN, HOST_NAME, InstalledHost, Report
+from mailraft.accounts.domains import cache, records
+from mailraft.client import PutDocument, errors
 from mailraft.cluster.doctor.postfix_instance import Postfix
 from mailraft.cluster.ops.metrics import Scrape, parse
 from mailraft.cluster.setup.host_files import postfix_settings
@@ -90,6 +93,39 @@ def test_a_working_host(mail: MailHost) -> None:
     assert steps == ["SMTP", "IMAP", "submission", "cleanup"]
     report.expect("ok", "returned the message from INBOX")
     mail.assert_nothing_is_left()
+
+
+def test_stored_domains(mail: MailHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The doctor finds what keeps a stored domain or the address policy from taking effect."""
+    monkeypatch.setattr("mailraft.cluster.doctor.domains.DKIM_DIRECTORY", tmp_path)
+    stored = {
+        f"{records.NAMES_PREFIX}new.test": records.DomainRecord("new.test"),
+        records.POLICY_DOCUMENT: records.AddressPolicy(recipient_delimiter="-"),
+    }
+    with mail.host.connect_as_admin() as client:
+        with suppress(errors.AccountExistsError):
+            client.create_account(records.ACCOUNT)
+        changes = [PutDocument(name, records.encode_record(each)) for name, each in stored.items()]
+        client.write_documents(records.ACCOUNT, changes)
+        time.sleep(cache.MAX_AGE_S)
+        environment = mail.host.directory / "gateway.env"
+        try:
+            report = mail.run_doctor("postfix", "domains", "dns")
+            report.expect("ok", "new.test", "virtual_mailbox_domains")
+            report.expect("warning", "recipient_delimiter=-")
+            report.expect("warning", "has no key", "new.test")
+            report.expect("skipped", "new.test", "reserved")
+            (tmp_path / "new.test.mail.key").touch()
+            assert mail.run_doctor("domains").describe("warning") == []
+            with mail.change_postfix(f"virtual_mailbox_domains={DOMAIN}"):
+                mail.run_doctor("domains").expect("failed", "does not look up", ":domains")
+            with mail.change_postfix("mydestination=new.test"):
+                mail.run_doctor("domains").expect("failed", "new.test", "mydestination")
+            environment.write_text("MAILRAFT_RECIPIENT_DELIMITER=+\n")
+            mail.run_doctor("domains").expect("warning", "overrides '-'")
+        finally:
+            environment.unlink(missing_ok=True)
+            client.delete_account(records.ACCOUNT)
 
 
 def test_processes_export_readiness_and_expiry_times(mail: MailHost) -> None:

@@ -57,7 +57,7 @@ def test_with_a_description(tmp_path, monkeypatch):
     assert values["example.net MX"] == "10 mail.example.org."
     assert values["_imaps._tcp.example.net SRV"] == "0 1 9993 mail.example.org."
     assert "_pop3._tcp.example.net SRV" in values
-    assert "--domain example.net`" in invoke("domain dns example.net").stderr
+    assert "domain add example.net`" in invoke("domain dns example.net").stderr
 
 
 @pytest.mark.slow
