@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -11,7 +10,6 @@ from typing import Final
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.domains.records import AddressPolicy, DomainRecord, PublishedSettings
 from mailraft.wire.addresses import MailAddress, ascii_domain
-from mailraft.wire.name_search import fold_text, get_searched_text
 
 # The account `alice` receives the mail for alice@example.org. If a back end assigns that address to
 # somebody else, the user `alice` gets an account in this domain, which has no mail (RFC 6761).
@@ -141,19 +139,6 @@ class DomainTable:
     def get_home_domain(self, name: str) -> str:
         """Return the domain of an account or alias, or the first local domain if it has none."""
         return ascii_domain(_get_account_domain(name) or next(iter(self.local_domains), ""))
-
-    def search(self, text: str = "", *, after: str = "", limit: int) -> list[DomainRecord]:
-        """Return one page of the hosted domains that contain a text, in the order of their names.
-
-        A domain that is only configured has a record without an etag.
-        """
-        folded = fold_text(text)
-        names = (
-            each
-            for each in self.records.keys() | self.overrides.ascii_domains
-            if each > after and folded in get_searched_text(f"@{each}")
-        )
-        return [self.get(each) or DomainRecord(each) for each in heapq.nsmallest(limit, names)]
 
 
 # Functions that were released with a list of local domains also accept a table in its place.

@@ -18,6 +18,8 @@ from mailraft.wire.name_search import WEB_ACCOUNT
 REPLACEMENT_MAX_BYTES = 16 * 1024
 # Up to the same size, new documents are accepted for sessions, second factors, tokens and locks.
 _ESSENTIAL_DOCUMENTS = ("web/",)
+# The suspension of a domain that is only configured stores its first record.
+_ESSENTIAL_WEB_ACCOUNT_DOCUMENTS = (*_ESSENTIAL_DOCUMENTS, "domains/")
 
 
 def adds_data(command: command_pb2.Command) -> bool:
@@ -29,15 +31,18 @@ def adds_data(command: command_pb2.Command) -> bool:
 
 
 def _adds_documents(command: command_pb2.Command) -> bool:
-    return any(map(_adds_document, command.write_documents.document_changes))
+    write = command.write_documents
+    is_web_account = write.account_id == WEB_ACCOUNT
+    essential = _ESSENTIAL_WEB_ACCOUNT_DOCUMENTS if is_web_account else _ESSENTIAL_DOCUMENTS
+    return any(_adds_document(each, essential) for each in write.document_changes)
 
 
-def _adds_document(change: command_pb2.DocumentChange) -> bool:
+def _adds_document(change: command_pb2.DocumentChange, essential: tuple[str, ...]) -> bool:
     if change.operation != command_pb2.DOCUMENT_OPERATION_PUT:
         return False
     if len(change.content) > REPLACEMENT_MAX_BYTES:
         return True
-    return not (change.HasField("if_object") or change.name.startswith(_ESSENTIAL_DOCUMENTS))
+    return not (change.HasField("if_object") or change.name.startswith(essential))
 
 
 def _adds_account(command: command_pb2.Command) -> bool:

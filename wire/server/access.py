@@ -20,6 +20,7 @@ from mailraft.internal.v1 import pack_service_pb2
 from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2, session_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
 from mailraft.wire import errors, limits, method_policies, principals
+from mailraft.wire.name_search import WEB_ACCOUNT
 from mailraft.wire.server import account_scope, role_limits
 from mailraft.wire.server.account_scope import AccountScope
 
@@ -90,6 +91,7 @@ FORWARDABLE = frozenset(
 _AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
 _CREATE_ACCOUNT = "/mailraft.v1.AccountService/CreateAccount"
+_WRITE_DOCUMENTS = "/mailraft.v1.DocumentService/WriteDocuments"
 _MUTATIONS = frozenset(
     path
     for path, method in _METHODS.items()
@@ -296,6 +298,12 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
             if path in _MUTATIONS:
                 role_limits.check_gateway_request(each)
     audited = _select_calls(calls, _ALWAYS_AUDITED)
+    audited += [
+        AuditedCall(path, f"{WEB_ACCOUNT}/{name}", get_actor(each))
+        for path, each in calls
+        if path == _WRITE_DOCUMENTS
+        for name in role_limits.list_changed_domains(each)
+    ]
     if caller.role is Role.OPERATOR:
         audited += sorted(set(_select_calls(calls, _AUDITED_FOR_OPERATORS)))
     elif caller.role is Role.GATEWAY and _select_calls(calls, (_CREATE_ACCOUNT,)):
@@ -359,8 +367,8 @@ class AuditEntry:
     """An entry for the audit log: a call, its caller, and whether the call was allowed.
 
     The audit log records every denied call, every administrative action or message read by an
-    operator, every change of a password, an alias or rights, every update or deletion of an
-    account, every account that a gateway creates, and every change that the web process makes.
+    operator, every change of a password, an alias, a domain or rights, every update or deletion of
+    an account, every account that a gateway creates, and every change that the web process makes.
     """
 
     method: str

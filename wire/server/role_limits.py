@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from mailraft.v1 import document_pb2, mailbox_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, limits
 from mailraft.wire.name_search import WEB_ACCOUNT
 
 _WEB_PREFIX: Final = "web/"
@@ -65,6 +65,18 @@ def check_gateway_request(request: Any) -> None:
     )
     if changes_domain and request.account_id == WEB_ACCOUNT:
         raise errors.MethodNotAllowedError("the role gateway may not change domains")
+
+
+def list_changed_domains(request: Any) -> list[str]:
+    """Return the documents of domains and of the address policy that a request changes."""
+    is_write = isinstance(request, document_pb2.WriteDocumentsRequest)
+    if not is_write or request.account_id != WEB_ACCOUNT:
+        return []
+    prefixes = (f"{_DOMAINS_PREFIX}names/", f"{_DOMAINS_PREFIX}policy")
+    # The request has not been validated yet.
+    changes = request.changes[: limits.DOCUMENTS_PER_CALL_MAX]
+    names = (each.name[: limits.DOCUMENT_NAME_MAX_BYTES] for each in changes)
+    return [each for each in names if each.startswith(prefixes)]
 
 
 def _concerns_only_domains(request: Any) -> bool:

@@ -137,7 +137,7 @@ async def test_only_commands_inherit_published_settings(client):
     await publish_settings(client, settings)
     table = await read_domain_table(client)
     assert table.overrides == settings
-    assert [each.name for each in table.search(limit=5)] == ["a.example", "example.org"]
+    assert all(map(table.is_hosted, ["a.example", "example.org"]))
     assert table.get("example.org") is None
     assert (await DomainCache(client).read()).overrides == AddressOverrides()
 

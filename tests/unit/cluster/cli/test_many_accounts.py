@@ -505,3 +505,57 @@ def test_repeated_import_follows_subscriptions(store: Store, tmp_path: Path) -> 
     store.client.update_mailbox("ann", store.client.find_mailbox("ann", "C").id, subscribed=False)
     assert import_subscriptions("BC", "--dry-run") == {"A"}
     assert import_subscriptions("BC") == {"B"}
+
+
+@pytest.mark.slow
+def test_the_limits_of_a_domain_bind_every_command(store: Store, tmp_path: Path) -> None:
+    """Imports store what fits, and report the rest."""
+    limits = ("--max-accounts", 2, "--max-aliases", 1, "--max-quota", "2 GB")
+    assert "bücher.test" in store.run("domain", "add", "https://Bücher.test/", *limits).stdout
+    store.run("domain", "set", "@bücher.test", "--default-quota", 5, status=ExitCode.USAGE)
+    store.run("domain", "set", "@bücher.test", "--default-quota", "1G")
+    (tmp_path / "users").write_text("".join(f"{e}@bücher.test:{{PLAIN}}secret\n" for e in "abcd"))
+    (tmp_path / "virtual").write_text("".join(f"{e}@bücher.test bare\n" for e in "xyz"))
+    store.client.create_account("bare", max_bytes=1)
+    for words in (
+        ("account", "import", tmp_path / "users", "--create"),
+        ("alias", "import", tmp_path / "virtual"),
+        ("account", "create", "e@bücher.test", "--dry-run"),
+        ("share", "create", "e@bücher.test"),
+        ("alias", "set", "e@bücher.test", "bare"),
+        ("account", "rename", "bare", "e@bücher.test", "--yes"),
+    ):
+        assert "the limit on" in store.run(*words, status=ExitCode.FAILED).output, words
+    shown = store.run_json("domain", "show", "bücher.test")
+    assert (shown["accounts"], shown["aliases"], shown["allocated_bytes"]) == (2, 1, 2 << 30)
+    store.run("domain", "remove", "bücher.test", "--yes", status=ExitCode.FAILED)
+    store.run("domain", "set", "bücher.test", "--max-accounts", "none")
+    store.run("account", "rename", "bare", "e@bücher.test", "--yes")
+    store.run("domain", "suspend", "bücher.test")
+    assert "suspended" in store.run("domain", "list").stdout
+    store.run("domain", "policy", "--recipient-delimiter", "+-")
+    assert store.run_json("domain", "policy")["recipient_delimiter"] == "+-"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["missing", "added", "alias", "limited"])
+def test_a_domain_rename_carries_settings_and_alias_domains(store: Store, target: str) -> None:
+    """A new domain with limits of its own keeps them, and must have room for all names."""
+    store.run("domain", "add", "old.test", "--max-accounts", 7)
+    store.run("domain", "add", "alias.test", "--alias-of", "old.test")
+    store.add("ann@old.test", INBOX=["one"])
+    rename = ("domain", "rename", "@Old.test", "new.test.", "--yes", "--drop-old-addresses")
+    options = {"added": (), "alias": ("--alias-of", "old.test"), "limited": ("--max-accounts", 0)}
+    if target in options:
+        store.run("domain", "add", "new.test", *options[target])
+    if target == "limited":
+        assert "the limit on" in store.run(*rename, status=ExitCode.FAILED).stderr
+        store.run("domain", "set", "new.test", "--max-accounts", 1)
+    store.run(*rename)
+    listed = [
+        (e["domain"], e["alias_of"], e["max_accounts"]) for e in store.run_json("domain", "list")
+    ]
+    limit = 1 if target == "limited" else 7
+    assert listed == [("alias.test", "new.test", None), ("new.test", None, limit)]
+    assert store.count_messages()["ann@new.test"] == 1
+    assert store.list_aliases() == {}
