@@ -24,7 +24,7 @@ from mailraft.v1.account_pb2 import Account
 from mailraft.wire.addresses import MailAddress
 
 # Concurrent reads share calls, which makes each of them several times cheaper.
-CONCURRENT_TARGETS_MAX: Final = 250
+CONCURRENT_TARGETS_MAX: Final = 64
 
 
 class TargetOwners:

@@ -14,7 +14,6 @@ from mailraft.accounts.addresses.directory import (
     DirectoryEntry,
     with_forwarding,
 )
-from mailraft.accounts.administration.authority import GLOBAL_AUTHORITY
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.locks import hold_locks
 from mailraft.accounts.renaming.intents import read_account
@@ -91,10 +90,9 @@ async def _replace_under_lock(
     async with AsyncExitStack() as stack:
         # Earlier releases would list the account that holds the locks as a user.
         if level >= feature_levels.WEB_SESSIONS:
-            # Neither a restricted certificate nor a full disk may prevent the change.
-            with suppress(errors.PermissionDeniedError, errors.DiskFullError):
-                lock = hold_locks(AdminContext(client, GLOBAL_AUTHORITY), f"alias {before.name}")
-                await stack.enter_async_context(lock)
+            # An operator's lock is skipped in an outage, which must not prevent the change.
+            lock = hold_locks(AdminContext.for_operator(client), f"alias {before.name}")
+            await stack.enter_async_context(lock)
         _check_unchanged(before, await read_alias(client, before.name))
         if targets:
             await client.set_alias(before.name, targets)

@@ -12,7 +12,7 @@ import typer
 from mailraft.cluster.cli.mail import references, tables
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
 from mailraft.cluster.cli.mail.domain_table import load_domain_table
-from mailraft.cluster.cli.output import emit
+from mailraft.cluster.cli.output import Output, emit, print_text
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 
 aliases = typer.Typer(
@@ -100,6 +100,8 @@ async def delete_alias(
     context = await load_admin_context(session)
     name, targets = await delete_entry(context, alias, dry_run=dry_run)
     session.print_result(f"deleted {name}", {"alias": name, "targets": targets}, dry=dry_run)
+    if session.output is Output.TABLE:
+        print_text(f"its targets were: {' '.join(targets)}", err=True)
 
 
 aliases.command("import")(tables.import_aliases)

@@ -290,10 +290,18 @@ async def test_a_lock_protects_aliases_during_an_upgrade(tmp_path, monkeypatch):
         await client.set_alias(LIST, [ANN, BOB, AWAY])
         delete = partial(accounts.delete_account, AdminContext.for_operator(client))
 
-        async def delete_other():
-            monkeypatch.setattr("mailraft.accounts.administration.locks.WAIT_MAX_S", 0.05)
-            with pytest.raises(errors.OverloadedError):
-                await delete(BOB)
+        is_waiting = asyncio.Event()
+        lock_writes = itertools.count()
 
-        await interleave(delete(ANN), "SetAlias", delete_other)
-        assert await read_aliases(client) == {LIST: [BOB, AWAY]}
+        async def observe(request):
+            if type(request).__name__ == "WriteDocumentsRequest" and next(lock_writes):
+                is_waiting.set()
+
+        async def start_other():
+            other = tasks.create_task(run_intercepted(delete(BOB), observe))
+            other.add_done_callback(lambda _: is_waiting.set())
+            await is_waiting.wait()
+
+        async with asyncio.TaskGroup() as tasks:
+            await interleave(delete(ANN), "SetAlias", start_other)
+        assert await read_aliases(client) == {LIST: [AWAY]}
