@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import NamedTuple
 
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
@@ -72,9 +73,17 @@ async def delete_entry(
 
 
 async def parse_entry(
-    context: AdminContext, directory: AddressDirectory, name: str, targets: Sequence[str]
+    context: AdminContext,
+    directory: AddressDirectory,
+    name: str,
+    targets: Sequence[str],
+    *,
+    is_quoted: bool = False,
 ) -> ParsedAlias:
-    """Read a typed entry by the rules of the pages and the API, and warn where these refuse it."""
+    """Read a typed entry by the rules of the pages and the API, and warn where these refuse it.
+
+    With `is_quoted`, a file has quoted the name, so its special characters are intended.
+    """
     before = await directory.find_name(name)
     address = extract_address(name)
     # An earlier release may have stored the text itself as a name.
@@ -85,11 +94,10 @@ async def parse_entry(
         before = await directory.find_name(name)
     addresses = list(map(extract_address, targets))
     table.build_entry(name, addresses, before)  # An error makes warnings about the name needless.
-    for typed, target in zip(targets, addresses, strict=True):
-        if target != typed:
-            context.warn(f"{typed!r} is read as {target}")
     if before is None or not before.is_account:
-        parse_new_name(context, name, is_alias=True)
+        parse_new_name(
+            replace(context, warn=lambda _: None) if is_quoted else context, name, is_alias=True
+        )
     added = [each for each in addresses if before is None or each not in before.targets]
     for each in added:
         check_form(context, name, each)

@@ -52,6 +52,8 @@ class AliasLine:
     is_domain: bool = False
     # Why the line cannot be imported.
     error: str = ""
+    # Whether the name is in quotation marks.
+    is_quoted: bool = False
 
 
 def parse(content: bytes, syntax: AliasFormat | None = None) -> list[AliasLine]:
@@ -64,7 +66,7 @@ def parse(content: bytes, syntax: AliasFormat | None = None) -> list[AliasLine]:
     syntax = syntax or _detect_format([text for _, text in lines])
     entries, values = [], []
     for number, text in lines:
-        entry, value = AliasLine(number), ""
+        entry, value = AliasLine(number, is_quoted=text.startswith('"')), ""
         try:
             entry.name, value = _split_line(text, syntax)
             entry.targets = _parse_targets(value, entry, syntax)

@@ -163,7 +163,9 @@ class AliasImport:
             raise InvalidAliasError(line.error)
         name = self._qualify(line.name).lower()
         targets = list(dict.fromkeys(map(self._qualify, line.targets)))
-        name, targets, before = await parse_entry(self._bind(line), directory, name, targets)
+        name, targets, before = await parse_entry(
+            self._bind(line), directory, name, targets, is_quoted=line.is_quoted
+        )
         entry = alias_table.build_entry(name, targets, before)
         if before is None and [fold(each) for each in targets] == [fold(name)]:
             # Postfix needs such a line to exempt a mailbox from a catch-all, but mailraft does not.
