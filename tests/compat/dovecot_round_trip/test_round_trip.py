@@ -283,7 +283,8 @@ def test_random_lists_are_never_widened(dovecot, node, source):
     Path("root/etc/dovecot/global-acl").write_text("".join(global_lines))
     location = f"imap://{ANNA}@127.0.0.1:{dovecot.imap_port}"
     if source == "files":
-        location = f"root/var/vmail/{ANNA} --global-acl root/etc/dovecot/global-acl --shared-prefix Shared/%u/"
+        location = f"root/var/vmail/{ANNA} --global-acl root/etc/dovecot/global-acl"
+        location += " --shared-prefix Shared/%u/"
     with dovecot.serve(GLOBAL_ACLS[dovecot.version]):
         if source == "imap":  # A negative global entry can hide a folder even from its owner.
             with log_in(dovecot.imap_port, ANNA) as imap:
