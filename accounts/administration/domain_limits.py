@@ -61,7 +61,7 @@ async def check_account(
         raise _describe_alias_domain(record, "id")
     wanted = await _apply_defaults(context, record, wanted)
     check_domain_quota(record, wanted.max_bytes or 0)
-    await check_room(context, record, accounts=1, added_bytes=wanted.max_bytes or 0)
+    await check_capacity(context, record, accounts=1, added_bytes=wanted.max_bytes or 0)
     return wanted
 
 
@@ -74,7 +74,7 @@ async def admit_alias(
         if record is not None and not await read_targets(context.client, name):
             if record.alias_of:
                 context.refuse_or_warn(_describe_alias_domain(record, "name"))
-            await check_room(context, record, aliases=1)
+            await check_capacity(context, record, aliases=1)
         yield
 
 
@@ -180,7 +180,7 @@ def check_domain_quota(record: DomainRecord, max_bytes: int) -> None:
         )
 
 
-async def check_room(
+async def check_capacity(
     context: AdminContext,
     record: DomainRecord,
     *,
@@ -188,7 +188,7 @@ async def check_room(
     aliases: int = 0,
     added_bytes: int = 0,
 ) -> None:
-    """Raise DomainLimitError unless a domain has room for more names and quota."""
+    """Raise DomainLimitError unless a domain has capacity for more names and quota."""
     for noun, kinds, added, limit in (
         ("accounts", ACCOUNT_KINDS, accounts, record.max_accounts),
         ("aliases", (search.ALIAS,), aliases, record.max_aliases),
@@ -217,7 +217,7 @@ async def _check_storage(
     if totals is None:
         raise errors.FeatureNotEnabledError("a limit on storage requires version 0.7.0 or newer")
     shown = unicode_domain(record.name)
-    # The copy that a rename or a restore makes gets its quota last, and needs the room for it.
+    # The copy that a rename or a restore makes gets its quota last, and needs storage for it.
     if totals.unlimited_accounts and not is_repair:
         raise StateConflictError(
             f"the free storage of {shown} is unknown, because one of its accounts has no quota; "

@@ -82,7 +82,7 @@ async def preview_domain_rename(
             raise StateConflictError(
                 f"{unicode_domain(new)} is an alias of {unicode_domain(target.alias_of)}"
             )
-        await _reserve_room(context, target, plan, dry_run=True)
+        await _reserve_capacity(context, target, plan, dry_run=True)
         if target.suspended:
             plan.notes.append(f"{unicode_domain(new)} is suspended, so the accounts will be too")
         if source and _has_settings(source) and not await _inherits(context, target):
@@ -108,7 +108,7 @@ async def rename_domain(
     source = await domain_limits.read_record(context, plan.old)
     target = await domain_limits.read_record(context, plan.new)
     if target is not None:
-        await _reserve_room(context, target, plan, dry_run=False)
+        await _reserve_capacity(context, target, plan, dry_run=False)
     # The revocation precedes the move, so that an interruption cannot leave it out.
     await revoke(plan.old, dry_run=False)
     move = partial(
@@ -141,7 +141,7 @@ async def rename_domain(
     return result
 
 
-async def _reserve_room(
+async def _reserve_capacity(
     context: AdminContext, target: DomainRecord, plan: DomainRenameResult, *, dry_run: bool
 ) -> None:
     """Check that all names fit, and record the intent, which defers other counted changes."""
@@ -156,7 +156,7 @@ async def _reserve_room(
         domain_limits.check_domain_quota(target, each.quota.max_bytes)
     added_bytes = sum(max(each.quota.max_bytes, each.usage.bytes) for each in accounts)
     async with nullcontext() if dry_run else hold_domain(context, plan.new):
-        await domain_limits.check_room(
+        await domain_limits.check_capacity(
             context,
             target,
             accounts=len(accounts),

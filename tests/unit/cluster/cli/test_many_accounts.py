@@ -540,7 +540,7 @@ def test_the_limits_of_a_domain_bind_every_command(store: Store, tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["missing", "added", "alias", "limited"])
 def test_a_domain_rename_carries_settings_and_alias_domains(store: Store, target: str) -> None:
-    """A new domain with limits of its own keeps them, and must have room for all names."""
+    """A new domain with limits of its own keeps them, and must have capacity for all names."""
     store.run("domain", "add", "old.test", "--max-accounts", 7)
     store.run("domain", "add", "alias.test", "--alias-of", "old.test")
     store.add("ann@old.test", INBOX=["one"])
