@@ -36,6 +36,8 @@ def outline_script(source: bytes) -> ScriptOutline:
                 outline.includes += _get_strings(command, -1)
             case "vacation":
                 outline.has_vacation = True
+            case _:
+                pass
     return outline
 
 

@@ -51,6 +51,7 @@ async def list_aliases(
     check_search_text(text)
     domains = context.select_domains(domain)
     if target:
+        check_search_text(target)
         names = [each.name for each in await list_by_target(context, target) if not each.is_account]
         return await search.select_aliases(
             context.client, names, text, domains=domains, after=after, limit=limit
@@ -62,7 +63,6 @@ async def list_aliases(
 
 async def list_by_target(context: AdminContext, address: str) -> list[DirectoryEntry]:
     """Return the caller's aliases and forwarding accounts that have an address as a target."""
-    check_search_text(address)
     references = await AliasReferences.load_for_name(context.client, address, context.domain_table)
     found = references.find_literal(address)
     owner = await context.create_resolver().create_directory().find(MailAddress.parse(address))
