@@ -185,7 +185,7 @@ setup: $(VENV) ## grow, shrink, renew and back up clusters from the bundles of `
 
 .PHONY: hosts
 hosts: $(VENV) ## follow docs/mail-server.md and upgrade Debian, in containers (needs root; TRIAL)
-	@$(PYTEST) tests/system/hosts$(TRIAL:%=/test_%.py) --exitfirst -s -v
+	@$(PYTEST) tests/system/hosts -k "$(TRIAL)" --exitfirst -s -v
 
 .PHONY: rspamd
 rspamd: $(VENV) ## train a private rspamd, and sign and filter mail as in docs/dns.md (needs root)

@@ -34,7 +34,7 @@ CACHED_PACKAGES = (
 WHEELS = "/var/cache/wheels"
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 BOOT_DEADLINE_S = 180
-COMMAND_DEADLINE_S = 1200
+COMMAND_DEADLINE_S = 3000  # A single script builds the bundles and installs three hosts.
 _APT_SETTINGS = """\
 // A mirror or snapshot may serve Release files whose validity period has ended.
 Acquire::Check-Valid-Until "false";
