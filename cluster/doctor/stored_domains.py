@@ -20,9 +20,10 @@ def read_stored_domains(host: DiagnosedHost) -> DomainTable | None:
     The host must have a gateway or a web process, whose certificate is used.
     """
     if host.stored_domains is None and not host.domains_failure:
-        process = (host.select(GatewaySettings) or host.select(WebSettings))[0]
+        processes: list[Process[GatewaySettings | WebSettings]]
+        processes = [*host.select(GatewaySettings), *host.select(WebSettings)]
         try:
-            host.stored_domains = asyncio.run(_read(process))
+            host.stored_domains = asyncio.run(_read(processes[0]))
         except (errors.MailraftError, ClusterError, OSError) as error:
             host.domains_failure = str(error)
     return host.stored_domains
