@@ -265,7 +265,7 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
                 account = parameters.get("account", "")
                 if has_unicode_domain(account):
                     stored = await find_stored_id(session.client, account)
-                    if annotations["account"] != ExactAccountArgument:
+                    if hints["account"] != ExactAccountArgument:
                         parameters["account"] = stored
                     elif stored != account:
                         session.warn(f"the account with this address has the ID {stored}")
@@ -284,15 +284,15 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
         "output": (OutputOption, Output.TABLE),
     }
     session, *parameters = inspect.signature(function).parameters.values()
-    annotations = get_type_hints(function, include_extras=True) | {
+    hints = get_type_hints(function, include_extras=True) | {
         name: kind for name, (kind, _) in common.items()
     }
-    del annotations[session.name]
+    del hints[session.name]
     # Typer derives the command's options from these attributes.
     command.__name__, command.__doc__, command.__annotations__ = (
         function.__name__,
         function.__doc__,
-        annotations,
+        hints,
     )
     defaults = {each.name: each.default for each in parameters} | {
         name: default for name, (_, default) in common.items()
@@ -300,7 +300,7 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
     command.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
         [
             inspect.Parameter(
-                name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotations[name]
+                name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=hints[name]
             )
             for name, default in defaults.items()
         ]
