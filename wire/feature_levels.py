@@ -251,6 +251,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.NamePointersRecord": NAME_POINTERS,
         "mailraft.internal.v1.NamePointerService.WritePointers": NAME_POINTERS,
         "mailraft.internal.v1.NamePointerService.ScanNames": NAME_POINTERS,
+        "mailraft.internal.v1.NamePointerService.ReadDomain": DOMAINS,
         "mailraft.internal.v1.DeleteMailbox.keep_tombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.MailboxTombstone": MAILBOX_TOMBSTONES,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_PURGE_MAILBOX": MAILBOX_TOMBSTONES,

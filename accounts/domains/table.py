@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Final
 
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.domains.records import AddressPolicy, DomainRecord, PublishedSettings
 from mailraft.wire.addresses import MailAddress, ascii_domain
-
-# The account `alice` receives the mail for alice@example.org. If a back end assigns that address to
-# somebody else, the user `alice` gets an account in this domain, which has no mail (RFC 6761).
-SUBSTITUTE_DOMAIN: Final = "login.invalid"
+from mailraft.wire.name_search import SUBSTITUTE_DOMAIN
 
 
 @dataclass(frozen=True)

@@ -28,6 +28,7 @@ class AccountCalls(ClientBase):
         undelete_window_ms: int = 0,
         replaced_alias_targets: Sequence[str] = (),
         new_owner: bool = False,
+        quota_domain: str = "",
         **args: Unpack[WriteArgs],
     ) -> account_pb2.Account:
         """Create an account with its INBOX, and return the account.
@@ -37,7 +38,8 @@ class AccountCalls(ClientBase):
         cluster's default quota. `attributes` are stored but not interpreted. If the name is an
         alias whose targets equal `replaced_alias_targets`, the account replaces it atomically
         (feature level 5). With `new_owner`, other aliases that name it do not deliver to the
-        account (feature level 6).
+        account (feature level 6). `quota_domain` names the account's stored domain, whose default
+        quota then replaces that of the cluster (feature level 6).
 
         Raises AccountExistsError.
         """
@@ -47,6 +49,7 @@ class AccountCalls(ClientBase):
             account=account,
             replaced_alias_targets=replaced_alias_targets,
             new_owner=new_owner,
+            quota_domain=quota_domain,
         )
         response: account_pb2.CreateAccountResponse = self._write(request, args)
         return calls.require_level_met(response.served, with_incarnation(response.account))

@@ -26,8 +26,8 @@ async def provide_account(
     if account := await read_account(mail, account_id):
         return account
     try:
-        quota = await _choose_quota(mail, account_id, table or DomainTable())
-        return await write_once(mail.create_account, account_id, **quota)
+        domain = _choose_quota_domain(account_id, table or DomainTable())
+        return await write_once(mail.create_account, account_id, quota_domain=domain)
     except errors.MailraftError as error:
         # Another gateway may have created it at the same time.
         if account := await read_account(mail, account_id):
@@ -37,17 +37,11 @@ async def provide_account(
         raise BackendUnavailableError(reason) from error
 
 
-async def _choose_quota(mail: AsyncClient, account_id: str, table: DomainTable) -> dict[str, int]:
-    """Return the quota arguments of `create_account`. Without any, the node chooses the quota."""
+def _choose_quota_domain(account_id: str, table: DomainTable) -> str:
+    """Return the stored domain that affects the quota of a new account, or "" if there is none."""
     domain = table.get(table.get_home_domain(account_id))
     if domain is None:
-        return {}
-    defaults = (await mail.cluster_map()).policy
-    max_bytes = domain.default_quota_bytes
-    if max_bytes is None:
-        max_bytes = defaults.default_max_bytes
-    max_messages = domain.default_quota_messages
-    if max_messages is None:
-        max_messages = defaults.default_max_messages
-    max_bytes = min(filter(None, (max_bytes, domain.max_quota_bytes)), default=0)
-    return {"max_bytes": max_bytes, "max_messages": max_messages}
+        return ""
+    # Without such a value, the creation need not depend on the shard that holds the domains.
+    values = (domain.default_quota_bytes, domain.default_quota_messages, domain.max_quota_bytes)
+    return "" if all(each is None for each in values) else domain.name

@@ -12,7 +12,6 @@ from typing import Final
 from cachetools import LRUCache, TTLCache
 
 from mailraft.accounts.addresses.directory import UnusableNameError
-from mailraft.accounts.domains.table import SUBSTITUTE_DOMAIN
 from mailraft.accounts.shares.external_groups import ExternalMemberships
 from mailraft.accounts.shares.grantees import is_valid_name
 from mailraft.client import AsyncClient, errors
@@ -23,6 +22,7 @@ from mailraft.gateway.auth.identity import IdentityResolver
 from mailraft.gateway.auth.recipients import BackendUser
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1.common_pb2 import Principal
+from mailraft.wire.name_search import SUBSTITUTE_DOMAIN
 
 log = logging.getLogger(__name__)
 

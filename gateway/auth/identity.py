@@ -16,7 +16,7 @@ from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.domains.cache import DomainCache
-from mailraft.accounts.domains.table import SUBSTITUTE_DOMAIN, Domains
+from mailraft.accounts.domains.table import Domains
 from mailraft.client import AsyncClient
 from mailraft.gateway.auth.authenticator import Authenticator, SecretKind
 from mailraft.gateway.auth.recipients import BackendUser, ExternalRecipients
@@ -24,6 +24,7 @@ from mailraft.gateway.auth.store import read_account
 from mailraft.v1 import account_pb2
 from mailraft.wire import limits
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
+from mailraft.wire.name_search import SUBSTITUTE_DOMAIN
 
 log = logging.getLogger(__name__)
 

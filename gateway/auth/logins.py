@@ -14,7 +14,6 @@ from typing import Literal, NamedTuple
 
 from mailraft.accounts.addresses.directory import UnusableNameError
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.domains.table import SUBSTITUTE_DOMAIN
 from mailraft.accounts.shares.received import ShareFinder
 from mailraft.client import AsyncClient, Consistency
 from mailraft.gateway.auth.accounts import provide_account
@@ -41,7 +40,7 @@ from mailraft.wire.addresses import (
     fold,
     has_control_characters,
 )
-from mailraft.wire.name_search import TEAM_ATTRIBUTE
+from mailraft.wire.name_search import SUBSTITUTE_DOMAIN, TEAM_ATTRIBUTE
 
 log = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.mailstore.rights import grants
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
+from mailraft.node.services.accounts.domain_quota import apply_domain_quota
 from mailraft.node.services.accounts.logins import check_alias_targets
 from mailraft.node.services.accounts.usage import UsageCalculator
 from mailraft.node.services.base import HandlerCall, ResponseBudget
@@ -69,6 +70,8 @@ class AccountHandler:
             policy = call.node.policy()
             action.quota_bytes = policy.default_max_bytes
             action.quota_messages = policy.default_max_messages
+            if request.quota_domain:
+                await apply_domain_quota(action, request.quota_domain, call)
         action.pointer_round = await prepare_name(call.node, request.account_id, call.deadline_s)
         result = await mutations.commit_action(
             request, call, "create_account", action, request_fingerprint=fingerprint

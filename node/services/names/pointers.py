@@ -89,6 +89,16 @@ class NamePointers:
             await self._store([build_pointer(name)], deadline_s)
         return number
 
+    async def read_domain(self, domain: str, deadline_s: float) -> bytes:
+        """Return the record of a domain, and wait for the cluster map after a split."""
+        while True:
+            try:
+                return await self._client.read_domain(domain, deadline_s)
+            except errors.StaleRouteError:
+                if self._node.now_s() + RETRY_PAUSE_S >= deadline_s:
+                    raise
+            await asyncio.sleep(RETRY_PAUSE_S)
+
     def declare_task(self) -> BackgroundTask:
         return BackgroundTask(
             "name pointers", self._run_if_required, interval_s=POLL_S, on_failure=OnFailure.RETRY

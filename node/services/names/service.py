@@ -11,14 +11,24 @@ from mailraft.internal.v1 import name_pointer_service_pb2 as pb
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore.accounts import name_pointers
+from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import read_levels, stale_routes, validate
 from mailraft.node.services.base import Context, HandlerCall, NodeBackend
+from mailraft.node.services.reading.documents import GetDocuments
 from mailraft.node.services.writing import mutations
+from mailraft.v1 import common_pb2, document_pb2, error_pb2
 from mailraft.wire import errors
-from mailraft.wire.addresses import fold, get_base_name, needs_pointer
+from mailraft.wire.addresses import (
+    ascii_domain,
+    fold,
+    get_base_name,
+    is_valid_domain,
+    needs_pointer,
+)
+from mailraft.wire.name_search import DOMAIN_RECORDS_PREFIX, WEB_ACCOUNT
 
 PAGE_NAMES: Final = 200
 FOLDED_NAME_MAX_BYTES: Final = 4_096
@@ -53,6 +63,31 @@ class NamePointerService(name_pointer_service_pb2_grpc.NamePointerServiceService
         except errors.MailraftError as error:
             await errors.abort(context, error)
 
+    async def ReadDomain(
+        self, request: pb.ReadDomainRequest, context: Context
+    ) -> pb.ReadDomainResponse:
+        try:
+            return await self.read_domain(request)
+        except errors.MailraftError as error:
+            await errors.abort(context, error)
+
+    async def read_domain(self, request: pb.ReadDomainRequest) -> pb.ReadDomainResponse:
+        """Return the current record of a domain."""
+        _, call = self._begin(request)
+        if not is_valid_domain(request.domain):
+            raise validate.bad_field_error("domain", "must be a domain name")
+        read = document_pb2.GetDocumentsRequest(
+            account_id=WEB_ACCOUNT, names=[DOMAIN_RECORDS_PREFIX + ascii_domain(request.domain)]
+        )
+        read.read_options.consistency = common_pb2.CONSISTENCY_LINEARIZABLE
+        try:
+            found = (await GetDocuments(read, call)).documents
+        except MailstoreError as rejection:
+            if rejection.reason != error_pb2.ERROR_REASON_ACCOUNT_NOT_FOUND:
+                raise errors.UnavailableError(str(rejection)) from None
+            return pb.ReadDomainResponse()
+        return pb.ReadDomainResponse(content=found[0].content if found else b"")
+
     async def write(self, request: pb.WritePointersRequest) -> pb.WritePointersResponse:
         """Commit an update, unless the local replica has applied all of it already."""
         update, (replica, call) = request.update, self._begin(request)
@@ -85,7 +120,7 @@ class NamePointerService(name_pointer_service_pb2_grpc.NamePointerServiceService
         )
 
     def _begin(
-        self, request: pb.WritePointersRequest | pb.ScanNamesRequest
+        self, request: pb.WritePointersRequest | pb.ScanNamesRequest | pb.ReadDomainRequest
     ) -> tuple[Replica, HandlerCall]:
         if request.cluster_id != self._node.cluster.cluster_id:
             raise validate.bad_field_error("cluster_id", "must be that of this node's cluster")

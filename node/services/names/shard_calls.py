@@ -16,6 +16,8 @@ from mailraft.node.services.base import NodeBackend
 from mailraft.node.services.names.service import ATTEMPT_TIMEOUT_S, NamePointerService
 from mailraft.wire import errors
 from mailraft.wire.channels import ChannelCache
+from mailraft.wire.name_search import WEB_ACCOUNT
+from mailraft.wire.slots import compute_slot
 
 T = TypeVar("T")
 
@@ -54,6 +56,14 @@ class PointerClient:
         )
         return await self._call("ScanNames", self._local.scan, request, deadline_s)
 
+    async def read_domain(self, domain: str, deadline_s: float) -> bytes:
+        """Return the content of a domain's document, which is empty if there is none."""
+        cluster = self._node.cluster
+        shard = cluster.shard_of_slot(compute_slot(WEB_ACCOUNT))
+        request = pb.ReadDomainRequest(cluster_id=cluster.cluster_id, shard=shard, domain=domain)
+        response = await self._call("ReadDomain", self._local.read_domain, request, deadline_s)
+        return response.content
+
     async def _call(
         self, method: str, local: Callable[[Any], Awaitable[T]], request: Any, deadline_s: float
     ) -> T:
@@ -76,9 +86,10 @@ class PointerClient:
                             return response
                     await asyncio.sleep(RETRY_PAUSE_S)
         except TimeoutError:
+            action = "read domains" if method == "ReadDomain" else "store name pointers"
             # The original error would make a router apply this shard's leader hint to another.
             raise errors.NoLeaderError(
-                f"shard {request.shard} cannot store name pointers at present: {cause}"
+                f"shard {request.shard} cannot {action} at present: {cause}"
             ) from None
 
     async def _send(self, peer: Peer, method: str, request: Any) -> Any:

@@ -290,11 +290,17 @@ class CreateAccountRequest(_message.Message):
     ACCOUNT_FIELD_NUMBER: _builtins.int
     REPLACED_ALIAS_TARGETS_FIELD_NUMBER: _builtins.int
     NEW_OWNER_FIELD_NUMBER: _builtins.int
+    QUOTA_DOMAIN_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     new_owner: _builtins.bool
     """The replaced alias was the former name of another account. Gateways then ignore the existing
     alias targets with this name, as after a deletion. Requires feature level 6; older nodes ignore it.
+    """
+    quota_domain: _builtins.str
+    """If account.quota is absent, the default quota of this stored domain takes precedence over that
+    of the cluster. If the ID has a domain, it must be the same. Requires feature level 6; older
+    nodes ignore it.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -321,10 +327,11 @@ class CreateAccountRequest(_message.Message):
         account: Global___Account | None = ...,
         replaced_alias_targets: _abc.Iterable[_builtins.str] | None = ...,
         new_owner: _builtins.bool = ...,
+        quota_domain: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_id", b"account_id", "new_owner", b"new_owner", "replaced_alias_targets", b"replaced_alias_targets", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_id", b"account_id", "new_owner", b"new_owner", "quota_domain", b"quota_domain", "replaced_alias_targets", b"replaced_alias_targets", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,14 +11,18 @@ from imap_client import ImapTestClient
 from login_gateway import PROTOCOLS, run_login_gateway
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.domains import cache
+from mailraft.accounts.domains.published import publish_settings
 from mailraft.accounts.domains.records import AddressPolicy, DomainRecord
 from mailraft.accounts.domains.store import DomainStore
+from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.client import AsyncClient, PutDocument, errors
 from mailraft.gateway import server
 from mailraft.gateway.auth.authenticator import Accepted, Authenticator, Refusal
 from mailraft.gateway.auth.logins import LoginOptions
 from stored_domains import fail_domain_reads
+from three_nodes import run_three_nodes
+from web_site import run_web_site
 
 ANNA = "anna@tenant.example"
 BERT = "bert@tenant.example"
@@ -203,3 +207,35 @@ async def test_the_stored_policy_allows_shares_across_domains(store, gateway):
             await session.ok("LOGIN alice secret")
             response = await session("SETACL INBOX anna@alias.example lr")
         assert expected in response[-1].split()[:2]
+
+
+@pytest.mark.slow
+async def test_the_role_gateway_is_sufficient(tmp_path):
+    """A gateway follows changes and applies a domain's quota, but cannot choose another one."""
+    async with run_web_site(tmp_path) as site:
+        client = site.connect("gateway")
+        await publish_settings(client, AddressOverrides(["example.org"]))
+        assert (await cache.read_domain_table(site.store)).is_hosted("example.org")
+        async with run_login_gateway(client, LoginOptions([CarelessDirectory()])) as gateway:
+            record = DomainRecord("tenant.example", default_quota_messages=7, max_quota_bytes=900)
+            await DomainStore(site.store).create(record)
+            assert await gateway.log_in("imap", BERT, "secret") == "ok"
+        quota = (await site.store.get_account(BERT)).quota
+        assert (quota.max_bytes, quota.max_messages) == (900, 7)
+        with pytest.raises(errors.BadFieldError, match="quota_domain"):
+            await client.create_account(ANNA, quota_domain="other.example")
+
+
+@pytest.mark.slow
+async def test_a_node_reads_a_domain_from_another_node(tmp_path):
+    """The leader of a new account need not lead the shard that holds the domains."""
+    async with run_three_nodes(tmp_path) as nodes, nodes.client() as client:
+        assert not (
+            await client.create_account(ANNA, quota_domain="tenant.example")
+        ).quota.max_bytes
+        await DomainStore(client).create(DomainRecord("tenant.example", default_quota_bytes=900))
+        for node in nodes.running.values():
+            pointers = node.name_pointers
+            assert b"900" in await pointers.read_domain(
+                "tenant.example", pointers._get_deadline_s()
+            )

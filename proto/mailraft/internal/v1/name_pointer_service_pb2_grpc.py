@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class NamePointerServiceStub:
-    """Lets a node maintain the name pointers of shards that another node leads. Both calls are
+    """Lets a node maintain the name pointers of shards that another node leads. All calls are
     idempotent, and need feature level 5.
     """
 
@@ -46,10 +46,15 @@ class NamePointerServiceStub:
                 request_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ScanNamesRequest.SerializeToString,
                 response_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ScanNamesResponse.FromString,
                 _registered_method=True)
+        self.ReadDomain = channel.unary_unary(
+                '/mailraft.internal.v1.NamePointerService/ReadDomain',
+                request_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainRequest.SerializeToString,
+                response_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainResponse.FromString,
+                _registered_method=True)
 
 
 class NamePointerServiceServicer:
-    """Lets a node maintain the name pointers of shards that another node leads. Both calls are
+    """Lets a node maintain the name pointers of shards that another node leads. All calls are
     idempotent, and need feature level 5.
     """
 
@@ -62,6 +67,13 @@ class NamePointerServiceServicer:
 
     def ScanNames(self, request, context):
         """Returns the pointers that one page of a shard's accounts and aliases needs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadDomain(self, request, context):
+        """Returns the record of the domain of a new name. Needs feature level 6.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -80,6 +92,11 @@ def add_NamePointerServiceServicer_to_server(servicer, server):
                     request_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ScanNamesRequest.FromString,
                     response_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ScanNamesResponse.SerializeToString,
             ),
+            'ReadDomain': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadDomain,
+                    request_deserializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainRequest.FromString,
+                    response_serializer=mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'mailraft.internal.v1.NamePointerService', rpc_method_handlers)
@@ -89,7 +106,7 @@ def add_NamePointerServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class NamePointerService:
-    """Lets a node maintain the name pointers of shards that another node leads. Both calls are
+    """Lets a node maintain the name pointers of shards that another node leads. All calls are
     idempotent, and need feature level 5.
     """
 
@@ -137,6 +154,33 @@ class NamePointerService:
             '/mailraft.internal.v1.NamePointerService/ScanNames',
             mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ScanNamesRequest.SerializeToString,
             mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ScanNamesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadDomain(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.internal.v1.NamePointerService/ReadDomain',
+            mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainRequest.SerializeToString,
+            mailraft_dot_internal_dot_v1_dot_name__pointer__service__pb2.ReadDomainResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class NamePointerServiceStub:
-    """Lets a node maintain the name pointers of shards that another node leads. Both calls are
+    """Lets a node maintain the name pointers of shards that another node leads. All calls are
     idempotent, and need feature level 5.
     """
 
@@ -39,10 +39,12 @@ class NamePointerServiceStub:
     """Commits an update in a shard that this node leads."""
     ScanNames: _grpc.UnaryUnaryMultiCallable[_name_pointer_service_pb2.ScanNamesRequest, _name_pointer_service_pb2.ScanNamesResponse]
     """Returns the pointers that one page of a shard's accounts and aliases needs."""
+    ReadDomain: _grpc.UnaryUnaryMultiCallable[_name_pointer_service_pb2.ReadDomainRequest, _name_pointer_service_pb2.ReadDomainResponse]
+    """Returns the record of the domain of a new name. Needs feature level 6."""
 
 @_typing.type_check_only
 class NamePointerServiceAsyncStub(NamePointerServiceStub):
-    """Lets a node maintain the name pointers of shards that another node leads. Both calls are
+    """Lets a node maintain the name pointers of shards that another node leads. All calls are
     idempotent, and need feature level 5.
     """
 
@@ -51,9 +53,11 @@ class NamePointerServiceAsyncStub(NamePointerServiceStub):
     """Commits an update in a shard that this node leads."""
     ScanNames: _aio.UnaryUnaryMultiCallable[_name_pointer_service_pb2.ScanNamesRequest, _name_pointer_service_pb2.ScanNamesResponse]  # type: ignore[assignment]
     """Returns the pointers that one page of a shard's accounts and aliases needs."""
+    ReadDomain: _aio.UnaryUnaryMultiCallable[_name_pointer_service_pb2.ReadDomainRequest, _name_pointer_service_pb2.ReadDomainResponse]  # type: ignore[assignment]
+    """Returns the record of the domain of a new name. Needs feature level 6."""
 
 class NamePointerServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Lets a node maintain the name pointers of shards that another node leads. Both calls are
+    """Lets a node maintain the name pointers of shards that another node leads. All calls are
     idempotent, and need feature level 5.
     """
 
@@ -72,5 +76,13 @@ class NamePointerServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_name_pointer_service_pb2.ScanNamesResponse, _abc.Awaitable[_name_pointer_service_pb2.ScanNamesResponse]]:
         """Returns the pointers that one page of a shard's accounts and aliases needs."""
+
+    @_abc_1.abstractmethod
+    def ReadDomain(
+        self,
+        request: _name_pointer_service_pb2.ReadDomainRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_name_pointer_service_pb2.ReadDomainResponse, _abc.Awaitable[_name_pointer_service_pb2.ReadDomainResponse]]:
+        """Returns the record of the domain of a new name. Needs feature level 6."""
 
 def add_NamePointerServiceServicer_to_server(servicer: NamePointerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
