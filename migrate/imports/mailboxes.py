@@ -93,7 +93,7 @@ class MailboxMapper:
                 f"folder {_format_path(folder)!r} is imported as {'/'.join(path)!r}"
             )
         role = suggest_role(path) if folder.role is None else folder.role
-        if not folder.is_role_declared:
+        if folder.role is None or folder.is_role_uncertain:
             role = self._defer_guess(path, role)
         mailbox = self._existing.get(path) or await self._create(path, role, folder.subscribed)
         await self._update_subscription(folder, mailbox)

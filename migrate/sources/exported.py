@@ -138,7 +138,12 @@ class ExportMetadata:
         """
         has_role = not self._names and find_entry.role in list(MailboxRole)
         role = MailboxRole(find_entry.role) if has_role else MailboxRole.NONE
-        return SourceFolder(self._names + tuple(find_entry.mailbox), role, find_entry.uid_validity)
+        return SourceFolder(
+            self._names + tuple(find_entry.mailbox),
+            role,
+            find_entry.uid_validity,
+            is_role_uncertain=True,
+        )
 
 
 def _make_key(file: str, number: int) -> str:

@@ -145,7 +145,7 @@ class ImapSource:
         listed, malformed = self._run_command(b"", imap_responses.list_mailboxes)
         for line in malformed:
             yield SkippedItem(repr(line)[1:], "the server's LIST response cannot be parsed")
-        if not listed or (self.master_user and b"INBOX" not in map(bytes.upper, listed)):
+        if self.master_user and b"INBOX" not in map(bytes.upper, listed):
             reason = "the server hides it; a master user needs the setting acl_user in Dovecot"
             yield SkippedItem(INBOX, reason)
         subscribed = self._run_command(b"", _list_subscribed)
@@ -168,12 +168,7 @@ class ImapSource:
             # The server gave this role to another folder.
             if role is None and infer_role(path) in declared_roles:
                 role = MailboxRole.NONE
-            folder = SourceFolder(
-                path,
-                role,
-                subscribed=name in subscribed or not subscribed,
-                is_role_declared=bool(role),
-            )
+            folder = SourceFolder(path, role, subscribed=name in subscribed or not subscribed)
             try:
                 yield from self._iter_folder(name, folder)
             except IMAPClientError as error:

@@ -209,7 +209,12 @@ class FileSource:
         )
         files: Iterable[maildir.MaildirFile] = maildir_contents
         if indexed_folder := metadata.find_folder(directory, folder):
-            folder = replace(folder, path=indexed_folder.path, role=indexed_folder.role)
+            folder = replace(
+                folder,
+                path=indexed_folder.path,
+                role=indexed_folder.role,
+                is_role_uncertain=indexed_folder.is_role_uncertain,
+            )
             yield folder
         else:  # Version 0.3.0 wrote the UIDs only to the index.
             files = sorted(

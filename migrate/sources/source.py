@@ -26,8 +26,8 @@ class SourceFolder:
     subscribed: bool = True
     highest_modseq: int = 0  # RFC 7162. It is 0 if the source does not report it.
     acl: tuple[ForeignAclEntry, ...] = ()  # The rights of users other than the owner.
-    # Whether a server has announced the role. The index of an export may hold a guessed one.
-    is_role_declared: bool = False
+    # The index of an export does not say whether a role was once inferred from the name.
+    is_role_uncertain: bool = False
 
 
 class Pop3Identity(NamedTuple):
