@@ -20,9 +20,9 @@ def main():
 
         user.call(add_company)
         user.log_in("anna@example.com")
-        take("deleted-mail", "/account/deleted", "light", 816)
+        take("deleted-mail", "/account/deleted", "light", 880)
         user.become_admin()
-        take("accounts", "/admin/accounts", "light", 580)
+        take("accounts", "/admin/accounts?sort=fullness", "light", 580)
         take("status", "/admin/status", "dark", 688)
 
 

@@ -20,6 +20,7 @@ import web_samples as samples
 from local_up import DEADLINE_S, log_in
 from mailraft.accounts import expiry
 from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.cluster.local import runfile
 from mailraft.web.records.second_factor import generate_code
 from web_site import PASSWORD, run_web_site
@@ -95,10 +96,13 @@ def test_full_pages_and_the_queue(user):
     user.call(samples.add_company)
     user.log_in("anna@example.com")
     assert "of 5 MiB" in user.read()
-    inspect_pages(user, "full", samples.ODD_USER_PAGES)
+    inspect_pages(user, "full", [*samples.ODD_USER_PAGES, "/account/forwarding"])
     user.become_admin()
     inspect_pages(
-        user, "full", [f"/admin/{each}" for each in ("accounts", "aliases", "teams")], "example.com"
+        user,
+        "full",
+        [f"/admin/{each}" for each in ("accounts", "aliases", "teams", "groups")],
+        "example.com",
     )
     inspect_pages(user, "full", ["/admin/accounts/edit?name=anna@example.com"])
     user.submit("Revoke Work phone")
@@ -242,6 +246,103 @@ def test_alias_of_a_team_mailbox(user):
     user.follow("Team mailboxes", team)
     user.submit(f"Remove {name}")
     assert count_messages(user, name, f"Shared/{team}/INBOX") is None
+
+
+def test_sharing_a_folder_with_a_group(user):
+    """A member reads the folder while the membership and the share both exist."""
+    member = "reader@example.org"
+    group = "editors@example.org"
+    owner = "author@example.org"
+    user.call(samples.add_user, member)
+    user.become_admin()
+    user.follow("Groups", "New group")
+    user.submit("Create group", {"Name": group})
+    user.submit("Add members", {"New members": member})
+    start_as(user, owner)
+    user.follow("Shared folders")
+    user.page.get_by_label("Folder", exact=True).select_option("Archive")
+    user.submit("Share", {"Share with": "editors"})
+    user.inspect("error share")
+    user.submit("Share", {"Share with": "group:editors"})
+    link = f"Change or remove group:{group} in Archive"
+    user.follow(link)
+    user.inspect("share")
+    user.page.get_by_label("Access", exact=True).select_option("Read and write")
+    user.submit("Save access")
+    assert count_messages(user, member, f"Shared/{owner}/Archive") == 0
+    user.become_admin()
+    user.follow("Groups", group)
+    user.inspect("group")
+    user.follow(owner, "Manage shares")
+    user.inspect("managed shares")
+    user.follow(link)
+    user.inspect("managed share")
+    user.submit("Stop sharing")
+    assert count_messages(user, member, f"Shared/{owner}/Archive") is None
+    user.follow("Groups", group)
+    user.submit(f"Remove {member}")
+    user.confirm("Delete group")
+    assert "has been deleted" in user.read()
+
+
+def test_somebody_leaves(user):
+    """A colleague reads the mail of the disabled account, whose filter no longer discards it."""
+    name = "leaver@example.org"
+    colleague = "successor@example.org"
+    user.call(samples.add_user, name)
+    user.call(samples.add_user, colleague)
+    user.call(lambda store: AccountScripts(store, name).put("main", b"discard;", activate=True))
+    deliver(user, name)
+    user.become_admin()
+    user.follow("Accounts", name)
+    user.submit("Disable account")
+    user.confirm("Turn off filters")
+    user.page.get_by_text("Hand over…").click()
+    user.inspect("hand over")
+    user.submit("Hand over the mailbox", {"Colleague": colleague})
+    deliver(user, name)
+    assert count_messages(user, colleague, f"Shared/{name}/INBOX") == 1
+    user.follow("Out-of-office reply")
+    user.submit("Save and turn on", {"Message": f"Please write to {colleague}."})
+    user.inspect("managed out of office")
+    user.follow(name, "Delete account…")
+    user.inspect("deletion of a leaver")
+
+
+def test_an_international_domain(user):
+    """An admin adds it and finds its full accounts, and a member restores the mail of its team."""
+    domain = "xn--bcher-kva.example"
+    user.become_admin()
+    user.follow("Domains", "New domain")
+    user.submit("Add domain", {"Domain": "bücher.example"})
+    user.follow("Remove domain…")
+    user.inspect("remove domain")
+    user.call(samples.add_company, domain)
+    user.follow("Domains")
+    user.inspect("full domains")
+    user.follow("bücher.example")
+    user.confirm("Suspend domain")
+    user.submit("Resume domain")
+    user.follow("Accounts")
+    user.page.get_by_label("Usage").select_option("90% full or more")
+    user.submit("Search", {"Name or domain": "bücher"})
+    assert user.read("tbody th") == "david@bücher.example"
+    user.inspect("fullest accounts")
+    user.follow("Aliases")
+    user.submit("Search", {"Delivers to": "anna@bücher.example"})
+    assert user.read("tbody th") == "sales@bücher.example"
+    user.follow("Team mailboxes", "info@bücher.example", "Restore deleted mail")
+    user.inspect("managed deleted mail")
+    user.log_in("anna@bücher.example")
+    user.follow("Deleted mail", "info@bücher.example")
+    user.inspect("deleted mail of a team")
+    user.page.get_by_label("Order 7730").check()
+    user.submit("Restore selected")
+    user.follow("Out of office", "info@bücher.example")
+    user.inspect("out of office of a team")
+    user.follow("Mail client setup")
+    user.inspect("international client")
+    assert count_messages(user, user.read("dd code"), f"Shared/info@{domain}/INBOX") == 1
 
 
 def test_handing_over_a_domain(user):
