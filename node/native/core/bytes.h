@@ -21,6 +21,14 @@ inline void require(bool is_supported) {
   if (!is_supported) throw Unsupported();
 }
 
+// Returns the value of up to nine digits. With std::stoi, a library that is built on Debian 13 would
+// need a symbol that the glibc of Debian 12 lacks.
+inline int parse_digits(std::string_view digits) {
+  int value = 0;
+  for (char digit : digits) value = value * 10 + (digit - '0');
+  return value;
+}
+
 // ASCII character classes that do not depend on the locale.
 inline bool is_digit(char32_t c) { return c >= '0' && c <= '9'; }
 inline bool is_letter(char32_t c) { return (c | 32) >= 'a' && (c | 32) <= 'z'; }

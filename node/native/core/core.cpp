@@ -8,6 +8,13 @@
 #include "results.h"
 #include "state/machine.h"
 
+// GCC 14 calls this function when an exception leaves a noexcept function. The libstdc++ of Debian 12
+// lacks it, and a bundle that is built on Debian 13 must work there.
+#if __GNUC__ >= 14
+extern "C" [[gnu::weak]] void __cxa_call_terminate(void*) noexcept { std::terminate(); }
+asm(".hidden __cxa_call_terminate");
+#endif
+
 enum Status : int { DONE, UNSUPPORTED, FAILED };
 
 struct Output {

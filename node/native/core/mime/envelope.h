@@ -81,7 +81,7 @@ inline optional<int64_t> parse_date_ms(Bytes value) {
   auto number = [&](size_t fewest, size_t most) {
     Bytes digits = from.take_while(is_digit);
     is_common &= fewest <= digits.size() && digits.size() <= most;
-    return is_common ? std::stoi(string(digits)) : 0;
+    return is_common ? parse_digits(digits) : 0;
   };
   if (size_t letters = from.take_while(is_letter).size())
     is_common &= letters == 3 && from.skip(",");

@@ -19,7 +19,7 @@ inline char32_t read_entity(TextCursor& from) {
   require(!letters.empty() && letters.size() <= 5 && from.skip(";"));
   string name(letters.begin(), letters.end());
   if (is_number) {
-    char32_t c = std::stoi(name);
+    char32_t c = parse_digits(name);
     require(is_printable(c) || (c >= 0xa0 && c < 0xd800));
     return c;
   }
