@@ -6,9 +6,11 @@ a rejected line changes nothing.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import NamedTuple
 
 from mailraft.accounts.administration import accounts
@@ -21,11 +23,13 @@ from mailraft.accounts.aliases.former_addresses import FormerAddress
 from mailraft.accounts.logins.import_state import PasswordImportState
 from mailraft.accounts.logins.passwd_file import PasswdEntry
 from mailraft.client import Consistency
+from mailraft.common.concurrency import run_concurrently
 from mailraft.passwords import hashes as passwords
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import errors, feature_levels, limits, tokens
 from mailraft.wire.name_search import TEAM_ATTRIBUTE
 
+CONCURRENT_USERS = 8
 # These errors concern one line. Any other, such as an unreachable cluster, ends the import.
 _LINE_ERRORS = (
     ValueError,
@@ -84,6 +88,28 @@ class AccountImport:
     async def run(self, entries: Iterable[PasswdEntry]) -> AccountImportReport:
         """Import all entries. Raises MailraftError if the cluster fails."""
         self._level = (await self._client.capabilities()).feature_level
+        entries = list(entries)
+        # Only the lines of one user depend on each other, whatever their domains and spellings.
+        by_user: defaultdict[str, list[PasswdEntry]] = defaultdict(list)
+        for entry in entries:
+            by_user[self._context.delimiter.fold_user(entry.user.lower())].append(entry)
+        steps = [partial(self._import_lines, each) for each in by_user.values()]
+        # A limit must reject the last lines of the file, and not arbitrary ones.
+        is_limited = any(
+            each.max_accounts is not None or each.max_total_bytes is not None
+            for each in self._context.domain_table.records.values()
+        )
+        if is_limited:
+            await self._import_lines(entries)
+        else:
+            await run_concurrently(steps, CONCURRENT_USERS)
+        self._report.created.sort()
+        self._report.refused.sort()
+        self._report.notices.sort()
+        self._report.warnings[:] = sorted(set(self._report.warnings))
+        return self._report
+
+    async def _import_lines(self, entries: Iterable[PasswdEntry]) -> None:
         first_lines: dict[str, int] = {}
         # Dovecot looks up users in lower case, so a lower-case line takes precedence over other
         # spellings.
@@ -101,9 +127,6 @@ class AccountImport:
                     self._add_notice(entry, f"ignored, because line {first} has the same user")
             except _LINE_ERRORS as error:
                 self._report.refused.append(LineRemark(entry.line, entry.user, str(error)))
-        self._report.refused.sort()
-        self._report.notices.sort()
-        return self._report
 
     async def _choose_account(self, user: str) -> str:
         """Return the account with exactly this name if it exists, or else the lower-case name."""
