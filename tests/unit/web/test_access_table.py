@@ -142,7 +142,7 @@ class AccessTable:
                 name = (await self.add_account()).account_id
             case "share" | "own_share":
                 grantee = await self.add_object("grantee", account)
-                context = AdminContext(store, GLOBAL_AUTHORITY)
+                context = AdminContext.for_operator(store)
                 name = (await shares.grant(context, account, grantee, "read")).id
             case "secret":
                 name = (await create_login_link(store, WEB_KEY, "")).rpartition("/")[2]

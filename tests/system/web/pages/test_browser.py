@@ -309,6 +309,33 @@ def test_somebody_leaves(user):
     user.inspect("deletion of a leaver")
 
 
+def test_handing_over_a_domain(user):
+    """The new domain admin sets up a second factor, and works within the limit."""
+    user.call(samples.add_user, name := "boss@club.example")
+    user.become_admin()
+    user.follow("Admins", "New admin")
+    user.submit("Add admin", {"Account$": name, "Domains": "club.example", "Account limit": "1"})
+    user.inspect("full admins")
+    user.log_in(name)
+    user.inspect("enrolment")
+    user.submit("Verify", {"Code": generate_code(user.read(".secret").replace(" ", ""), now_ms())})
+    user.inspect("recovery codes")
+    recovery_code = user.read(".codes").split()[0]
+    user.log_in(name)
+    user.inspect("code")
+    user.submit("Verify", {"Code": recovery_code})
+    assert "1 account in club.example" in user.read()
+    user.follow("New account")
+    user.submit("Create account", {"Address": "second@club.example"})
+    assert "limit of 1" in user.read()
+    user.inspect("error limit")
+    inspect_pages(user, "admin", ["/second-factor"])
+    user.become_admin()
+    user.follow("Admins", name)
+    user.confirm("Reset second factor")
+    assert "Not yet set up" in user.read()
+
+
 def test_an_international_domain(user):
     """An admin adds it and finds its full accounts, and a member restores the mail of its team."""
     domain = "xn--bcher-kva.example"
@@ -343,33 +370,6 @@ def test_an_international_domain(user):
     user.follow("Mail client setup")
     user.inspect("international client")
     assert count_messages(user, user.read("dd code"), f"Shared/info@{domain}/INBOX") == 1
-
-
-def test_handing_over_a_domain(user):
-    """The new domain admin sets up a second factor, and works within the limit."""
-    user.call(samples.add_user, name := "boss@club.example")
-    user.become_admin()
-    user.follow("Admins", "New admin")
-    user.submit("Add admin", {"Account$": name, "Domains": "club.example", "Account limit": "1"})
-    user.inspect("full admins")
-    user.log_in(name)
-    user.inspect("enrolment")
-    user.submit("Verify", {"Code": generate_code(user.read(".secret").replace(" ", ""), now_ms())})
-    user.inspect("recovery codes")
-    recovery_code = user.read(".codes").split()[0]
-    user.log_in(name)
-    user.inspect("code")
-    user.submit("Verify", {"Code": recovery_code})
-    assert "1 account in club.example" in user.read()
-    user.follow("New account")
-    user.submit("Create account", {"Address": "second@club.example"})
-    assert "limit of 1" in user.read()
-    user.inspect("error limit")
-    inspect_pages(user, "admin", ["/second-factor"])
-    user.become_admin()
-    user.follow("Admins", name)
-    user.confirm("Reset second factor")
-    assert "Not yet set up" in user.read()
 
 
 @pytest.mark.parametrize(("nodes", "shards"), [(6, 48), (100, 1024)])
