@@ -5,7 +5,7 @@ With `dry_run`, a function changes nothing, but raises the errors that the chang
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -17,6 +17,8 @@ from mailraft.accounts.administration.deletions import plan_deletion, run_deleti
 from mailraft.accounts.administration.errors import (
     InvalidValueError,
     NameInUseError,
+    NotPermittedError,
+    StateConflictError,
 )
 from mailraft.accounts.administration.mailbox_setup import MailboxSetup
 from mailraft.accounts.administration.name_warnings import NewNameCheck
@@ -78,6 +80,7 @@ async def create_account(
     password: str | None = None,
     *,
     setup: MailboxSetup = _ONLY_INBOX,
+    attributes: Mapping[str, str] | None = None,
     creation_id: str = "",
     names: NewNameCheck | None = None,
     dry_run: bool = False,
@@ -87,12 +90,16 @@ async def create_account(
     A caller that creates many accounts passes the same `names`. If the name is in use, an operator
     gets AccountExistsError, and any other caller gets NameInUseError.
     """
+    if attributes and not context.is_operator:  # They can hold unchecked forwarding addresses.
+        raise NotPermittedError("only an operator can set the attributes of an account")
     name = parse_new_name(context, account_id, is_alias=False)
     await setup.check(context)
     stored = ""
     if password is not None:
         stored = await passwords.hash_new_password(context, name, password)
-    created = await _create(context, name, wanted, {}, creation_id, names, dry_run=dry_run)
+    created = await _create(
+        context, name, wanted, dict(attributes or {}), creation_id, names, dry_run=dry_run
+    )
     if dry_run or not (stored or setup.has_defaults):
         return created
     client = context.bind_client(created.account)
@@ -104,12 +111,26 @@ async def create_account(
 
 
 async def ensure_account(
-    context: AdminContext, account_id: str, names: NewNameCheck, *, dry_run: bool = False
+    context: AdminContext,
+    account_id: str,
+    names: NewNameCheck,
+    *,
+    keep_former_address: bool = False,
+    dry_run: bool = False,
 ) -> list[str]:
-    """Create an account unless its name is in use, and return the warnings about a new name."""
+    """Create an account unless its name is in use, and return the warnings about a new name.
+
+    With `keep_former_address`, the old name of a renamed account raises StateConflictError. A name
+    from an outdated source would otherwise divert that user's mail to a second account.
+    """
     if await read_account(context.client, account_id) is not None:
         return []
     try:
+        if keep_former_address and (former := await FormerAddress.find(context.client, account_id)):
+            raise StateConflictError(
+                f"{account_id} was renamed to {former.target}; use that name, or create "
+                f"{account_id} first if it is meant for somebody else"
+            )
         return (await create_account(context, account_id, names=names, dry_run=dry_run)).warnings
     except (errors.AccountExistsError, NameInUseError):
         return []

@@ -46,7 +46,10 @@ async def admit_renamed_account(
     wanted = AccountLimits(max_bytes, source.quota.max_messages)
     async with domain_limits.admit_account(context, new, wanted, dry_run=dry_run):
         if not dry_run:
-            await AccountRename(context.client, old, new).prepare()
+            rename = AccountRename(context.client, old, new)
+            # If `new` is a former address, the table decides which alias targets lead to it.
+            rename.local_domains = table
+            await rename.prepare()
     return []
 
 

@@ -204,6 +204,10 @@ class ImportState:
             )
             raise FileError(problem) from error
 
+    def has_destinations(self) -> bool:
+        """Return whether an earlier run has imported the source into any account."""
+        return self._db.execute("SELECT 1 FROM target").fetchone() is not None
+
     def select_destination(self, target: ImportDestination) -> bool:
         """Select the destination to which later calls refer, and return whether it is known.
 

@@ -67,6 +67,7 @@ async def import_account(
     on_interruption: Callable[[ImportReport], None],
     show_bar: bool = True,
     new_names: NewNameCheck | None = None,
+    keep_former_address: bool = False,
 ) -> ImportReport:
     """Import a source. If the import fails midway, `on_interruption` gets the partial report."""
     client = context.client
@@ -97,7 +98,14 @@ async def import_account(
         )
         if options.create:
             names = new_names or NewNameCheck(client, domains=context.domain_table)
-            print_warnings(await ensure_account(context, account, names, dry_run=options.dry_run))
+            warnings = await ensure_account(
+                context,
+                account,
+                names,
+                keep_former_address=keep_former_address or import_state.has_destinations(),
+                dry_run=options.dry_run,
+            )
+            print_warnings(warnings)
         writer = client
         if options.dry_run:
             simulated = await DryRunClient.open(client, account, create=options.create)

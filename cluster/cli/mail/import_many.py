@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 
 from mailraft.accounts.administration.accounts import ensure_account
+from mailraft.accounts.administration.errors import AdministrationError
 from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.cluster.cli.mail import bulk, import_report
 from mailraft.cluster.cli.mail.admin_context import load_admin_context
@@ -66,7 +68,10 @@ async def import_accounts(
     if options.sharing is not None and not options.dry_run:
         # An owner may be imported before the users with whom it shares.
         for account in sorted(sources.keys() - set(accounts)):
-            print_warnings(await ensure_account(context, account, new_names))
+            with suppress(AdministrationError):  # The import of this account reports the refusal.
+                print_warnings(
+                    await ensure_account(context, account, new_names, keep_former_address=True)
+                )
 
     async def import_one(account: str) -> None:
         # Most users have no scripts, so a missing path is an error only for a single account.
@@ -81,6 +86,7 @@ async def import_accounts(
             on_interruption=partial(reports.__setitem__, account),
             show_bar=False,
             new_names=new_names,
+            keep_former_address=True,
         )
         if report.skipped:
             raise ClusterError(f"{len(report.skipped)} messages or files were skipped")

@@ -559,3 +559,19 @@ def test_a_domain_rename_carries_settings_and_alias_domains(store: Store, target
     assert listed == [("alias.test", "new.test", None), ("new.test", None, limit)]
     assert store.count_messages()["ann@new.test"] == 1
     assert store.list_aliases() == {}
+
+
+@pytest.mark.slow
+def test_a_repeated_import_does_not_undo_a_rename(store: Store, tmp_path: Path) -> None:
+    """The source still has the old name. Its refusal does not stop the other accounts."""
+    for name in ("ann", "bob"):
+        for each in ("cur", "new", "tmp"):
+            (tmp_path / "mail" / name / each).mkdir(parents=True)
+        (tmp_path / "mail" / name / "new" / "1.host").write_text("Subject: one\n\nText\n")
+    single = ("mail", "import", "ann", tmp_path / "mail" / "ann", "--create")
+    store.run(*single)
+    store.run("account", "rename", "ann", "anna", "--yes")
+    many = ("mail", "import", "--all", tmp_path / "mail" / "%u", "--create", "--keep-rights")
+    for words in (single, many):
+        assert "renamed to anna" in store.run(*words, status=ExitCode.FAILED).output
+    assert store.count_messages() == {"anna": 1, "bob": 1}
