@@ -56,7 +56,7 @@ class AccountDeletion:
             raise SettingsError(f"{WEB_ACCOUNT} belongs to the web process and cannot be deleted")
         account = await client.get_account(account_id, consistency=Consistency.LINEARIZABLE)
         references, warnings = await alias_warnings.load_references(
-            client, domains, name=account_id
+            client, domains, deleting=account_id
         )
         if original := await _find_original(client, account):
             # The rename may already have pointed the aliases of the original at its copy.
@@ -67,7 +67,9 @@ class AccountDeletion:
         emptied = [each.holder.name for each in changes if each.deletes_alias]
         nested = [each for each in emptied if await references.find(each)]
         if copy := await _find_copy(client, account):
-            of_copy, _ = await alias_warnings.load_references(client, references.domains, name=copy)
+            of_copy, _ = await alias_warnings.load_references(
+                client, references.domains, deleting=copy
+            )
             of_copy.assume([DirectoryEntry(copy, is_account=True)])
             changes += await of_copy.plan_deletion(copy)
             warnings.append(f"an unfinished rename has copied the mail to {copy}; delete that too")

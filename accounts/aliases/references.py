@@ -96,9 +96,12 @@ class AliasReferences:
 
     @classmethod
     async def load_for_name(
-        cls, client: AsyncClient, account_id: str, domains: Domains = ()
+        cls, client: AsyncClient, account_id: str, domains: Domains = (), *, nested: bool = False
     ) -> Self:
-        """Read only what may lead to one name, directly or through other aliases."""
+        """Read only what may lead directly to one name, and with `nested` also through aliases.
+
+        With `nested`, each alias that is found costs another search of all shards.
+        """
         domains = add_local_domains(domains, ())
         fold_user = domains.delimiter.fold_user
         holders: dict[str, DirectoryEntry] = {}
@@ -108,9 +111,9 @@ class AliasReferences:
                 searched.add(user := pending.pop())
                 found = await search.find_holders(client, user)
                 holders |= {each.name: each for each in found}
-                pending |= {
-                    fold_user(each.name) for each in found if not each.is_account
-                } - searched
+                if nested:
+                    users = {fold_user(each.name) for each in found if not each.is_account}
+                    pending |= users - searched
             targets = (target for each in holders.values() for target in each.targets)
             named = {MailAddress.parse(each).domain for each in targets}
             used = await search.find_used_domains(client, named)
@@ -119,7 +122,12 @@ class AliasReferences:
             return await cls.load(client, domains)
         return cls(client, sorted(holders.values()), add_local_domains(domains, used))
 
-    load_for_deletion = load_for_name  # This name was released.
+    @classmethod
+    async def load_for_deletion(
+        cls, client: AsyncClient, account_id: str, domains: Domains = ()
+    ) -> Self:
+        """Read what `plan_deletion` needs, which follows the aliases that become empty."""
+        return await cls.load_for_name(client, account_id, domains, nested=True)
 
     def assume(self, entries: Iterable[DirectoryEntry]) -> None:
         """Make later lookups use these entries instead of the stored ones."""

@@ -9,13 +9,16 @@ from mailraft.wire import errors
 
 
 async def load_references(
-    client: AsyncClient, domains: Domains = (), *, name: str = ""
+    client: AsyncClient, domains: Domains = (), *, name: str = "", deleting: str = ""
 ) -> tuple[AliasReferences, list[str]]:
     """Return all alias targets, or none and a warning if the certificate may not list aliases.
 
-    With `name`, only the targets that may lead to that account or alias are returned.
+    With `name`, only the targets that may lead directly to that account or alias are returned.
+    With `deleting`, those that concern the deletion of that account are returned.
     """
     try:
+        if deleting:
+            return await AliasReferences.load_for_deletion(client, deleting, domains), []
         if name:
             return await AliasReferences.load_for_name(client, name, domains), []
         return await AliasReferences.load(client, domains), []

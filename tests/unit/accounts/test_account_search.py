@@ -128,7 +128,7 @@ async def test_a_deletion_needs_no_listing(mail, monkeypatch):
     async def plan_without(method):
         with monkeypatch.context() as patch:
             patch.setattr(AsyncClient, method, mock.Mock(side_effect=errors.UnimplementedError))
-            references = await AliasReferences.load_for_name(mail, "anna")
+            references = await AliasReferences.load_for_deletion(mail, "anna")
             return await references.plan_deletion("anna"), await references.find_ambiguous("anna")
 
     changes, ambiguous = await plan_without("list_accounts")
