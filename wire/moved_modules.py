@@ -2,7 +2,7 @@
 
 # Both names are relative to the package `mailraft`.
 MOVED_MODULES = {
-    "accounts.management": "accounts.administration.accounts",
+    "accounts.management": "accounts.administration.released",
     "accounts.new_names": "accounts.administration.name_warnings",
     "client.aio.mutations": "client.aio.messages",
     "client.async_base": "client.aio.base",

@@ -11,7 +11,7 @@ from mailraft.accounts.administration.errors import InvalidValueError
 from mailraft.accounts.administration.targets import build_checked_entry, list_doubts
 from mailraft.accounts.aliases.cleanup import verify_targets
 from mailraft.accounts.aliases.owners import TargetOwners
-from mailraft.wire.addresses import fold
+from mailraft.wire.addresses import display_name, fold
 
 
 class TargetUpdate:
@@ -33,6 +33,10 @@ class TargetUpdate:
         before = self._before
         targets = [each if each in before.targets else extract_address(each) for each in targets]
         if is_edit:
+            # A gateway of 0.6.0 would give Postfix the Unicode spelling, which requires SMTPUTF8.
+            stored = {display_name(each): each for each in before.targets}
+            stored |= {each: each for each in before.targets}
+            targets = [stored.get(each, each) for each in targets]
             await self._owners.look_up(before.targets)
             # A form shows international names in another spelling than the stored one.
             obsolete = {fold(each) for each in before.targets if self._owners.is_obsolete(each)}

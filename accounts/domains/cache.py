@@ -32,7 +32,7 @@ from mailraft.accounts.domains.table import AddressOverrides, DomainTable
 from mailraft.client import AsyncClient, Consistency, ObjectType, errors
 from mailraft.common.pacing import Pacer
 from mailraft.v1 import document_pb2
-from mailraft.wire import limits
+from mailraft.wire import feature_levels, limits
 from mailraft.wire.addresses import is_valid_domain
 
 log = logging.getLogger(__name__)
@@ -116,10 +116,20 @@ class DomainCache:
             # Any replica serves this level without a quorum, and never with an older state.
             with suppress(errors.MailraftError):
                 await self._load(Consistency.SESSION)
+            if not self.is_loaded:
+                await self._load_if_disabled()
         else:
             self.failure = None
         finally:
             self._refresh = None
+
+    async def _load_if_disabled(self) -> None:
+        """Accept the empty table if the feature level does not allow any domain to be stored."""
+        with suppress(errors.MailraftError, TimeoutError):
+            async with asyncio.timeout(READ_DEADLINE_S):
+                capabilities = await self._client.capabilities()
+            if capabilities.feature_level < feature_levels.DOMAINS:
+                self._etags = {}
 
     async def _load(self, consistency: Consistency) -> None:
         earlier_state = self._client.session.state_of(ACCOUNT)
