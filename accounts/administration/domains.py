@@ -283,6 +283,10 @@ async def hides_names_without_domain(context: AdminContext, domain: str, target:
     table = context.domain_table
     if not table.is_configured(domain) or table.is_configured(target):
         return False
+    return await _has_names_without_domain(context)
+
+
+async def _has_names_without_domain(context: AdminContext) -> bool:
     return await search.count_names(context.client, (*ACCOUNT_KINDS, search.ALIAS), [""]) > 0
 
 
@@ -343,10 +347,17 @@ async def _check_new_alias_domain(context: AdminContext, record: DomainRecord) -
             + " and ".join(found),
             "alias_of",
         )
-    return [
-        f"its {each} take precedence over the names in {unicode_domain(record.alias_of)}"
+    target = unicode_domain(record.alias_of)
+    warnings = [
+        f"its {each} take precedence over the names in {target}"
         for each in await _describe_names(context, record.name, "aliases", [search.ALIAS])
     ]
+    if context.domain_table.is_configured(record.name) and await _has_names_without_domain(context):
+        warnings.append(
+            f"where both NAME and NAME@{target} exist, the mail for "
+            f"NAME@{unicode_domain(record.name)} now goes to the latter"
+        )
+    return warnings
 
 
 async def _check_new_limits(

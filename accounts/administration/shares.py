@@ -237,6 +237,8 @@ async def set_rights(
 ) -> list[Grant]:
     """Create or replace a share, and return the grants. Without `letters`, only add send-as."""
     async with _open_access_list(context, owner_id, "grantee", dry_run=dry_run) as (_, acl):
+        if send_as:
+            _check_send_as(context, owner_id)
         return await _write(acl, mailbox_id, grantee, letters, send_as, subfolders)
 
 
