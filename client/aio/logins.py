@@ -160,7 +160,7 @@ class LoginCalls(ClientBase):
         request = login_pb2.SetAliasRequest(
             account_id=name,
             targets=targets,
-            etag=etag,
+            etag=etag or "",
             if_absent=if_absent,
             keep_created_time=keep_created_time,
         )
@@ -174,7 +174,9 @@ class LoginCalls(ClientBase):
         Raises AliasNotFoundError or EtagMismatchError.
         """
         await self._check_alias_etag(etag, args)
-        await self._write_by_name(login_pb2.DeleteAliasRequest(account_id=name, etag=etag), args)
+        await self._write_by_name(
+            login_pb2.DeleteAliasRequest(account_id=name, etag=etag or ""), args
+        )
 
     async def _check_alias_etag(self, etag: str | None, args: WriteArgs) -> None:
         """Refuse an etag that a node would ignore."""

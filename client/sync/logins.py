@@ -159,7 +159,7 @@ class LoginCalls(ClientBase):
         request = login_pb2.SetAliasRequest(
             account_id=name,
             targets=targets,
-            etag=etag,
+            etag=etag or "",
             if_absent=if_absent,
             keep_created_time=keep_created_time,
         )
@@ -173,7 +173,7 @@ class LoginCalls(ClientBase):
         Raises AliasNotFoundError or EtagMismatchError.
         """
         self._check_alias_etag(etag, args)
-        self._write_by_name(login_pb2.DeleteAliasRequest(account_id=name, etag=etag), args)
+        self._write_by_name(login_pb2.DeleteAliasRequest(account_id=name, etag=etag or ""), args)
 
     def _check_alias_etag(self, etag: str | None, args: WriteArgs) -> None:
         """Refuse an etag that a node would ignore."""
