@@ -75,6 +75,11 @@ class AdminContext:
             warn=warn,
         )
 
+    @staticmethod
+    def coerce(caller: AdminContext | AsyncClient) -> AdminContext:
+        """Return a context unchanged, or an operator's for a client, which 0.6.0 took instead."""
+        return caller if isinstance(caller, AdminContext) else AdminContext.for_operator(caller)
+
     @property
     def domain_table(self) -> DomainTable:
         """The domains and the address policy by which the gateways interpret names."""

@@ -1,11 +1,11 @@
-"""The functions that 0.6.0 offered as mailraft.accounts.management, which take a client.
+"""The functions that 0.6.0 offered in `accounts.management` and `accounts.shares.teams`.
 
 They have no rules of their own: each calls this package with the authority of an operator.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from mailraft.accounts.administration import accounts, passwords
@@ -14,6 +14,9 @@ from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.listing import compute_used_percent, list_accounts
+from mailraft.accounts.shares import teams
+from mailraft.accounts.shares.names import format_identifier
+from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import AsyncClient
 from mailraft.v1.account_pb2 import Account
 
@@ -35,6 +38,32 @@ class UpdatedAccount(NamedTuple):
 
     before: Account
     after: Account
+
+
+class CreatedTeam(NamedTuple):
+    """The identifiers of a new team's members, and the warnings about its name."""
+
+    members: list[str]
+    warnings: list[str]
+
+
+async def create_team(
+    client: AsyncClient,
+    account_id: str,
+    members: Sequence[str],
+    policy: SharingPolicy,
+    *,
+    max_bytes: int | None = None,
+    dry_run: bool = False,
+) -> CreatedTeam:
+    """Create a team mailbox, or add the members to an existing one."""
+    context = AdminContext.for_operator(client, policy=policy)
+    limits = AccountLimits(max_bytes)
+    team = await accounts.create_team(
+        context, account_id, members, limits, may_exist=True, dry_run=dry_run
+    )
+    grantees = await teams.resolve_members(client, account_id, members, policy)
+    return CreatedTeam(list(map(format_identifier, grantees)), team.warnings)
 
 
 async def create_account(

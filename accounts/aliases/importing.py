@@ -27,6 +27,7 @@ from mailraft.accounts.aliases.cleanup import verify_targets
 from mailraft.accounts.aliases.owners import TargetOwners
 from mailraft.accounts.aliases.references import list_entries
 from mailraft.accounts.aliases.table import InvalidAliasError
+from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.progress import ProgressBar
 from mailraft.wire import errors
@@ -79,10 +80,15 @@ class AliasImport:
     """
 
     def __init__(
-        self, context: AdminContext, *, domain: str = "", force: bool = False, dry_run: bool = False
+        self,
+        client: AdminContext | AsyncClient,
+        *,
+        domain: str = "",
+        force: bool = False,
+        dry_run: bool = False,
     ) -> None:
-        self._context = context
-        self._client = context.client
+        self._context = AdminContext.coerce(client)
+        self._client = self._context.client
         self._domain = domain
         self._force = force
         self._dry_run = dry_run

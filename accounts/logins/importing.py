@@ -22,7 +22,7 @@ from mailraft.accounts.administration.quotas import AccountLimits
 from mailraft.accounts.aliases.former_addresses import FormerAddress
 from mailraft.accounts.logins.import_state import PasswordImportState
 from mailraft.accounts.logins.passwd_file import PasswdEntry
-from mailraft.client import Consistency
+from mailraft.client import AsyncClient, Consistency
 from mailraft.common.concurrency import run_concurrently
 from mailraft.passwords import hashes as passwords
 from mailraft.v1.account_pb2 import Account
@@ -70,12 +70,13 @@ class AccountImport:
 
     def __init__(
         self,
-        context: AdminContext,
+        client: AdminContext | AsyncClient,
         *,
         create: bool,
         dry_run: bool,
         state: PasswordImportState | None = None,
     ) -> None:
+        context = AdminContext.coerce(client)
         self._state = state
         self._client = context.client
         self._create = create

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -59,3 +60,10 @@ async def describe_passwords(client: AsyncClient, account: Account) -> list[str]
             hint = f"see: mailraft account password {name} --list"
             return [f"anybody who knows a password of {name} can also read it; {hint}"]
     return []
+
+
+def __getattr__(name: str) -> object:
+    """Provide the names that 0.6.0 had here. They now depend on a package that imports this one."""
+    if name in ("create_team", "CreatedTeam"):
+        return getattr(importlib.import_module("mailraft.accounts.administration.released"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
