@@ -31,13 +31,14 @@ from mailraft.accounts.administration.errors import (
     attribute_errors,
 )
 from mailraft.accounts.administration.quotas import QUOTA_MAX
+from mailraft.accounts.aliases.table import list_aliases
 from mailraft.accounts.domains.records import AddressPolicy, DomainRecord
 from mailraft.accounts.domains.store import DomainStore
 from mailraft.accounts.renaming.domain_plan import LISTED_NAMES_MAX, DomainNotFoundError
 from mailraft.client import errors
 from mailraft.common.sizes import format_size
 from mailraft.wire import feature_levels
-from mailraft.wire.addresses import display_name, unicode_domain
+from mailraft.wire.addresses import display_name, fold, unicode_domain
 from mailraft.wire.name_search import GROUP_ACCOUNT_PREFIX, fold_text, get_searched_text
 
 LIMIT_FIELDS: Final = (
@@ -209,6 +210,7 @@ async def remove_domain(
     if not record.etag:
         raise StateConflictError(configured)
     await _check_empty(context, record.name)
+    await _check_no_targets(context, record)
     warnings = await revoke(record.name, dry_run=True)
     if not dry_run:
         async with hold_domain(context, record.name):
@@ -305,6 +307,8 @@ async def _save(
     own_domain = context.user and context.domain_table.get_home_domain(context.user.account_id)
     if record.suspended and record.name == own_domain:
         raise StateConflictError("your own account is in this domain, so you would be locked out")
+    if record.alias_of != current.alias_of:
+        await _check_no_targets(context, current)
     warnings = await _check_new_limits(context, current, record)
     async with AsyncExitStack() as stack:
         if record.alias_of not in ("", current.alias_of):
@@ -397,6 +401,26 @@ async def _check_empty(context: AdminContext, domain: str) -> None:
     if found:
         raise StateConflictError(
             f"{unicode_domain(domain)} still has {' and '.join(found)}; move or delete them first"
+        )
+
+
+async def _check_no_targets(context: AdminContext, record: DomainRecord) -> None:
+    """Refuse to end an alias domain through which aliases or forwardings reach their targets.
+
+    Their mail would go to other people. No index has the domains of targets, so this reads all.
+    """
+    if not record.alias_of:
+        return
+    names = [
+        display_name(name)
+        for name, targets in await list_aliases(context.client)
+        if any(fold(each).endswith(f"@{record.name}") for each in targets)
+    ]
+    if names:
+        found = _format_names("aliases or forwardings", names[:LISTED_NAMES_MAX], len(names))
+        raise StateConflictError(
+            f"{found} have targets in {unicode_domain(record.name)}; change these targets to "
+            f"{unicode_domain(record.alias_of)} first"
         )
 
 

@@ -14,6 +14,7 @@ from mailraft.accounts.administration.name_warnings import NewNameCheck
 from mailraft.accounts.domains import cache
 from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.accounts.renaming.account import rename_account
+from mailraft.accounts.shares import teams
 from mailraft.accounts.shares.policy import SharingPolicy
 from mailraft.client import errors
 from renamed_site import open_site
@@ -51,6 +52,20 @@ async def test_a_target_in_an_alias_domain_does_not_pass_to_a_newcomer(client):
     await domain_renames.admit_renamed_account(operator, "eve@other.test", "ann@mine.test")
     (reached,) = await operator.create_resolver().find_destinations("board@mine.test")
     assert reached.account_id == "anna@mine.test"
+
+
+async def test_an_alias_domain_stays_while_it_has_targets(client):
+    """The mail of the list would otherwise leave the server, or go to another tenant."""
+    operator = await load_operator(client, ["mine.test", "other.test"])
+    await domains.add_domain(operator, "alias.test", {"alias_of": "mine.test"})
+    await client.set_alias("board@mine.test", ["ann@Alias.test"])
+    revoke = AsyncMock(return_value=[])
+    with pytest.raises(StateConflictError, match="board@mine"):
+        await domains.remove_domain(operator, "alias.test", revoke)
+    with pytest.raises(StateConflictError, match="board@mine"):
+        await domains.update_domain(operator, "alias.test", {"alias_of": "other.test"})
+    await client.set_alias("board@mine.test", ["ann@mine.test"])
+    await domains.remove_domain(operator, "alias.test", revoke)
 
 
 async def test_an_outdated_source_does_not_take_a_former_address(client):
@@ -123,5 +138,7 @@ async def test_the_released_functions_take_a_client(client, admin):
     assert await management.set_disabled(client, name, disabled=True)
     (listed,) = await management.list_accounts(client, only_disabled=True)
     assert listed.attributes == {"team": "sales"}
+    team = await teams.create_team(client, "info@mine.test", ["ann@mine.test"], SharingPolicy())
+    assert team.members == ["ann@mine.test"]
     with pytest.raises(NotPermittedError):
         await accounts.create_account(admin, "new@mine.test", attributes={"team": "sales"})
