@@ -17,7 +17,11 @@ trap 'rm -rf "$work"' EXIT
 
 fail() { echo "error: $*" >&2; exit 2; }
 [ -n "$folder" ] || fail "name a directory for the program, such as /opt/mailraft"
-works() { "$folder/bin/python" -I -c 'import pip, tomllib' 2>/dev/null; }
+# After a change of Python, the environment has no package directory for the new version.
+works() {
+    "$folder/bin/python" -I -c \
+        'import os, sysconfig, tomllib; os.stat(sysconfig.get_path("purelib"))' 2>/dev/null
+}
 find_interpreter() { "$1" -I -c 'import os, sys; print(os.path.realpath(sys.executable))'; }
 
 python=${PYTHON:-python3}

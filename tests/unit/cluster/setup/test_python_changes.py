@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -97,3 +98,24 @@ def test_an_unsuitable_python_is_refused(tmp_path: Path, defect: str, remedy: st
     assert result.returncode == ExitCode.USAGE
     assert remedy in result.stderr
     assert not (tmp_path / "program").exists()
+
+
+@pytest.mark.parametrize("has_python_changed", [False, True])
+def test_only_the_packages_of_another_python_are_deleted(
+    tmp_path: Path, has_python_changed: bool
+) -> None:
+    """An environment without pip, such as one that uv has created, is not outdated."""
+    for name in ("deploy", "tools"):
+        (tmp_path / name).mkdir()
+    script = shutil.copy(ROOT / "deploy/install.sh", tmp_path / "deploy")
+    (tmp_path / "tools/lock_entries.py").touch()
+    # This module ends the script after the deletion, so that no package is downloaded.
+    (tmp_path / "venv.py").write_text("raise SystemExit(7)")
+    venv.create(tmp_path / "program", symlinks=True)
+    [library] = (tmp_path / "program/lib").iterdir()
+    if has_python_changed:
+        library = library.rename(library.with_name("python3.9"))
+    environment = {"PATH": os.environ["PATH"], "PYTHON": sys.executable}
+    result = subprocess.run([script, tmp_path / "program"], env=environment, check=False)
+    assert result.returncode == 7
+    assert library.exists() != has_python_changed
