@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from mailraft.accounts.domains.cache import read_domain_table
 from mailraft.accounts.export_report import ExportedTable, ExportRemark
 from mailraft.accounts.shares import exported_groups
 from mailraft.client import AsyncClient
@@ -31,12 +32,17 @@ async def export_accounts(
     table = ExportedTable()
     memberships = await exported_groups.list_memberships(client)
     has_domain_groups = await exported_groups.has_several_domains(client)
+    domains = await read_domain_table(client)
 
     async def export(account: account_pb2.Account) -> None:
         name = account.account_id
         groups = list(memberships.get(name, ()))
         if has_domain_groups:
             groups.append(exported_groups.format_domain_group(name))
+        # The user is not locked, because the suspension may only serve the migration.
+        if domains.is_account_suspended(name) and not account.disabled:
+            why = "the domain is suspended, but Dovecot admits the user unless you add nologin"
+            table.notices.append(ExportRemark(name, why))
         try:
             hashes = await client.for_incarnation(name, account.incarnation).export_passwords(name)
             _add_account(table, account, hashes, groups)
