@@ -19,6 +19,7 @@ from mailraft.accounts.administration.errors import (
 )
 from mailraft.accounts.logins.web_documents import ADMIN_DOCUMENT
 from mailraft.client import PutDocument, errors
+from mailraft.client.calls import INBOX_ID
 from web_samples import add_deleted_mail, make_message
 
 ANN = "ann@mine.test"
@@ -155,3 +156,12 @@ async def test_the_mail_of_a_deleted_mailbox_stays_private(client, ann):
     with pytest.raises(StateConflictError, match="shared folder Contracts"):
         await mail.restore_messages([second])
     assert (await client.find_mailbox(ANN, "Contracts")).total_messages == 1
+
+
+@pytest.mark.parametrize("mailbox_id", [INBOX_ID, ""])
+async def test_a_member_who_cannot_read_sees_no_deleted_mail(operator, ann, mailbox_id):
+    """The right to file mail into a team mailbox does not reveal its senders and subjects."""
+    await accounts.create_team(operator, TEAM, [])
+    await shares.set_rights(operator, TEAM, ANN, "lik", mailbox_id=mailbox_id)
+    with pytest.raises(errors.NotFoundError, match="you have no team mailbox"):
+        await deleted_mail.open_as_user(ann, TEAM)

@@ -9,11 +9,12 @@ from unittest import mock
 
 import pytest
 
-from mailraft.accounts.addresses.directory import forwarding_targets
+from mailraft.accounts.addresses.directory import DirectoryEntry, forwarding_targets
 from mailraft.accounts.administration import accounts, aliases, groups, shares
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import NameInUseError
 from mailraft.accounts.administration.forwarding import set_forwarding
+from mailraft.accounts.aliases.cleanup import ReferenceCleanup
 from mailraft.accounts.renaming.account import preview_account_rename, rename_account
 from mailraft.accounts.renaming.intents import RenameConflictError, list_unfinished
 from mailraft.client import AsyncClient, errors
@@ -305,3 +306,14 @@ async def test_a_lock_protects_aliases_during_an_upgrade(tmp_path, monkeypatch):
         async with asyncio.TaskGroup() as tasks:
             await interleave(delete(ANN), "SetAlias", start_other)
         assert await read_aliases(client) == {LIST: [AWAY]}
+
+
+async def test_the_cleanup_after_a_deletion_spares_the_successor(client):
+    """A target is removed only if it was stored before the name got its new owner."""
+    await client.set_alias(OUTER, [ANN, AWAY])
+    await client.delete_account(ANN)
+    await client.create_account(ANN)
+    await asyncio.sleep(0.002)  # The store records these times in milliseconds.
+    await client.set_alias(LIST, [ANN, AWAY])
+    await ReferenceCleanup(client).remove_deleted(DirectoryEntry(ANN, is_account=True))
+    assert await read_aliases(client) == {LIST: [ANN, AWAY], OUTER: [AWAY]}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 import pytest_asyncio
 
@@ -11,7 +13,7 @@ from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.renaming.account import AccountRename
 from mailraft.accounts.shares.grants import AccessList
 from mailraft.accounts.shares.policy import SharingPolicy
-from mailraft.client import AsyncClient, errors
+from mailraft.client import AsyncClient, NewMessage, errors
 from mailraft.gateway.filtering.dry_run import evaluate_message
 from mailraft.gateway.filtering.shared_delivery import SharedDelivery
 from mailraft.gateway.filtering.stored_mail import StoredMailFilter
@@ -242,3 +244,20 @@ async def test_stored_mail_is_copied_once_and_moved_last(store, team):
         assert [len(each.copies) for each in await run(COPY)] == [count] * 2
     await run(FILE)
     assert (await user.count_messages(), await team.count_messages()) == ({}, {"INBOX": 2})
+
+
+async def test_a_similar_message_is_not_taken_for_the_copy(store, team):
+    """A message with the same header, size and time does not justify expunging the original."""
+    user = await add_member(team)
+    original = make_message(body=b"Pay 100")
+    similar = original.replace(b"Pay 100", b"Pay 900")
+    received = datetime(2024, 1, 1, tzinfo=UTC)
+    await store.append(user.name, [NewMessage(original, (), received)])
+    await store.append(team.name, [NewMessage(similar, (), received)])
+    account = await store.get_account(user.name)
+    mailboxes = await store.list_mailboxes(user.name)
+    script = compile_script(expand(team, FILE))
+    async for page in StoredMailFilter(store, account, mailboxes, "INBOX", script).run():
+        assert not any(each.errors for each in page)
+    assert not await user.count_messages()
+    assert sorted(await team.fetch()) == [original, similar]
