@@ -41,7 +41,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def _deliver_continuously(site: Site, reader: str) -> Iterator[None]:
     """Send mail to all hosts, and finally read each accepted message on the host `reader`."""
     site.run(
-        "rm -f stop; systemd-run --unit=sender --same-dir "
+        "rm -f stop ~/attempts; systemd-run --unit=sender --same-dir "
         "--property=StandardOutput=truncate:$HOME/attempts "
         f"/usr/bin/python3 -I tests/support/steady_sender.py {' '.join(FIRST_HOSTS)}"
     )
