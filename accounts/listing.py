@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
-from fnmatch import fnmatchcase
 
 from mailraft.accounts.search import ANY_USAGE, UsageSelection, search_accounts
 from mailraft.client import AsyncClient, errors
 from mailraft.v1 import account_pb2
 from mailraft.wire import feature_levels, limits
+from mailraft.wire.addresses import matches_pattern
 from mailraft.wire.name_search import (
     FULLNESS_PER_PERCENT,
     TEAM_ATTRIBUTE,
@@ -44,7 +44,7 @@ async def list_accounts(
     def is_selected(account: account_pb2.Account) -> bool:
         last_used_ms = account.last_login_time_ms or account.created_time_ms
         return (
-            fnmatchcase(account.account_id, pattern)
+            matches_pattern(account.account_id, pattern)
             and not is_internal_account(account.account_id)
             and (unused_since_ms is None or TEAM_ATTRIBUTE not in account.attributes)
             and (unused_since_ms is None or last_used_ms < unused_since_ms)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -94,6 +95,42 @@ def display_name(name: str) -> str:
     """Return an address, or the name of an account, alias or group, with its domain in Unicode."""
     local_part, at, domain = name.rpartition("@")
     return f"{local_part}@{unicode_domain(domain)}" if at else name
+
+
+def have_same_domain(account_id: str, other_id: str) -> bool:
+    """Return whether two account ids have the same domain in any spelling, or both have none."""
+    return _get_domain_key(account_id) == _get_domain_key(other_id)
+
+
+def _get_domain_key(account_id: str) -> bytes | None:
+    _, at, domain = account_id.rpartition("@")
+    if not at:
+        return None
+    # The id of a service can end in text that is no domain, and thus has no other spellings.
+    if not domain.isascii() and is_valid_domain(domain):
+        domain = ascii_domain(domain)
+    return domain.encode().lower()
+
+
+def list_domain_spellings(name: str) -> list[str]:
+    """Return a name, and also its forms with A-labels and U-labels if it has such a domain."""
+    local_part, at, domain = name.rpartition("@")
+    if not (at and _is_international(domain) and is_valid_domain(domain)):
+        return [name]
+    encoded = f"{local_part}@{ascii_domain(domain)}"
+    return list(dict.fromkeys([name, encoded, display_name(encoded)]))
+
+
+def matches_pattern(name: str, pattern: str) -> bool:
+    """Return whether a name matches a shell pattern, with its domain in either encoding."""
+    # A pattern such as `*@x*` must not select a name because of an encoding that it does not have.
+    if not _is_international(pattern.rpartition("@")[2]):
+        return fnmatchcase(name, pattern)
+    return any(fnmatchcase(each, pattern) for each in list_domain_spellings(name))
+
+
+def _is_international(domain: str) -> bool:
+    return not domain.isascii() or "xn--" in domain.lower()
 
 
 def is_valid_domain(domain: str) -> bool:

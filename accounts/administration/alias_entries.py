@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
@@ -17,8 +18,13 @@ from mailraft.accounts.administration.deletion_effects import describe_referrers
 from mailraft.accounts.administration.domain_limits import admit_alias, check_hosted
 from mailraft.accounts.administration.errors import NotPermittedError
 from mailraft.accounts.administration.names import parse_new_name
-from mailraft.accounts.administration.targets import check_form, list_doubts
+from mailraft.accounts.administration.targets import (
+    check_form,
+    describe_unknown_targets,
+    list_doubts,
+)
 from mailraft.accounts.aliases import table
+from mailraft.accounts.aliases.owners import TargetOwners
 from mailraft.accounts.renaming.intents import read_account
 
 
@@ -39,21 +45,35 @@ async def set_entry(
     dry_run: bool = False,
 ) -> ParsedAlias:
     """Store one entry. With `force`, loops and targets that do not exist are accepted."""
-    parsed = await parse_entry(context, context.create_resolver().create_directory(), name, targets)
+    _check_is_operator(context)
+    directory = context.create_resolver().create_directory()
+    parsed = await parse_entry(context, directory, name, targets)
     if parsed.before is None:
         for warning in await check_hosted(context, parsed.name, "name"):
             context.warn(warning)
-    async with admit_entry(context, parsed.name, parsed.before, dry_run=dry_run):
-        name = await table.set_alias(
-            context.client,
-            parsed.name,
-            parsed.targets,
-            force=force,
-            dry_run=dry_run,
-            warn=context.warn,
-            domains=context.domain_table,
-        )
+    if not force:
+        entry = table.build_entry(parsed.name, parsed.targets, parsed.before)
+        await warn_of_unknown_targets(context, directory, entry)
+    name = await table.set_alias(
+        context.client,
+        parsed.name,
+        parsed.targets,
+        force=force,
+        dry_run=dry_run,
+        warn=context.warn,
+        domains=context.domain_table,
+        admit=partial(admit_entry, context, parsed.name, parsed.before, dry_run=dry_run),
+    )
     return parsed._replace(name=name)
+
+
+async def warn_of_unknown_targets(
+    context: AdminContext, directory: AddressDirectory, entry: DirectoryEntry
+) -> None:
+    """Warn of the targets of an entry that do not exist in the other hosted domains."""
+    owners = TargetOwners(context.client, directory, entry)
+    for each in await describe_unknown_targets(context, entry.name, entry.targets, owners):
+        context.warn(each)
 
 
 async def delete_entry(
@@ -111,10 +131,14 @@ async def admit_entry(
     context: AdminContext, name: str, before: DirectoryEntry | None, *, dry_run: bool
 ) -> AsyncIterator[None]:
     """Keep a new alias within the limits of its domain while it is stored."""
-    if not context.is_operator:
-        raise NotPermittedError("only an operator can set an alias without a check of its owner")
+    _check_is_operator(context)
     if before is not None:
         yield
         return
     async with admit_alias(context, name, dry_run=dry_run):
         yield
+
+
+def _check_is_operator(context: AdminContext) -> None:
+    if not context.is_operator:
+        raise NotPermittedError("only an operator can set an alias without a check of its owner")

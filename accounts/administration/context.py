@@ -18,6 +18,7 @@ from mailraft.accounts.administration.errors import (
     StateConflictError,
     attribute_errors,
 )
+from mailraft.accounts.administration.planned_usage import PlannedUsage
 from mailraft.accounts.domains.table import DomainTable
 from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.accounts.renaming.intents import read_account
@@ -54,6 +55,7 @@ class AdminContext:
     unpinned_client: AsyncClient | None = None
     is_operator: bool = False
     warn: Callable[[str], None] = lambda _: None
+    planned_usage: dict[str, PlannedUsage] | None = None
 
     @classmethod
     def for_operator(
@@ -95,6 +97,16 @@ class AdminContext:
     def attribute_errors(self, field: str) -> AbstractContextManager[None]:
         """Attribute the errors of a rule to a field. An operator gets them with their hints."""
         return nullcontext() if self.is_operator else attribute_errors(field)
+
+    def for_batch(self, *, dry_run: bool) -> Self:
+        """Return a context for many changes. In a dry run, each one counts the earlier ones."""
+        return replace(self, planned_usage={} if dry_run else None)
+
+    def get_planned_usage(self, domain: str) -> PlannedUsage:
+        """Return what the dry run of a batch has added to a domain. Other contexts keep nothing."""
+        if self.planned_usage is None:
+            return PlannedUsage()
+        return self.planned_usage.setdefault(domain, PlannedUsage())
 
     def for_incarnation(self, account_id: str, incarnation: str) -> Self:
         """Return a context in which any other account with this id counts as missing."""

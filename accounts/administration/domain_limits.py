@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from mailraft.accounts import search
@@ -21,6 +22,7 @@ from mailraft.accounts.administration.domain_locks import hold_stripe
 from mailraft.accounts.administration.errors import (
     AuthorityLimitError,
     InvalidValueError,
+    NotPermittedError,
     StateConflictError,
 )
 from mailraft.accounts.administration.quotas import AccountLimits
@@ -30,7 +32,7 @@ from mailraft.accounts.renaming.intents import read_account, read_targets
 from mailraft.client import errors
 from mailraft.common.sizes import format_size
 from mailraft.wire.addresses import is_valid_domain, unicode_domain
-from mailraft.wire.name_search import get_domain
+from mailraft.wire.name_search import DOMAINS_MAX, get_domain
 
 ACCOUNT_KINDS: Final = (search.USER, search.TEAM)
 _SIMILARITY_MIN: Final = 0.8
@@ -50,7 +52,11 @@ async def admit_account(
         if record is None or await read_account(context.client, name):
             yield wanted  # The caller reports an existing account, also in a full domain.
         else:
-            yield await check_account(context, record, wanted)
+            admitted = await check_account(context, record, wanted)
+            yield admitted
+            planned = context.get_planned_usage(record.name)
+            planned.accounts += 1
+            planned.allocated_bytes += admitted.max_bytes or 0
 
 
 async def check_account(
@@ -58,7 +64,7 @@ async def check_account(
 ) -> AccountLimits:
     """Make the checks of `admit_account` without a lock, and return the limits of the account."""
     if record.alias_of:
-        raise _describe_alias_domain(record, "id")
+        raise _describe_alias_domain(record)
     wanted = await _apply_defaults(context, record, wanted)
     check_domain_quota(record, wanted.max_bytes or 0)
     await check_capacity(context, record, accounts=1, added_bytes=wanted.max_bytes or 0)
@@ -69,13 +75,25 @@ async def check_account(
 async def admit_alias(
     context: AdminContext, name: str, *, dry_run: bool = False
 ) -> AsyncIterator[None]:
-    """Admit a new alias."""
-    async with _hold_record(context, name, _counts_aliases, dry_run=dry_run) as record:
-        if record is not None and not await read_targets(context.client, name):
-            if record.alias_of:
-                context.refuse_or_warn(_describe_alias_domain(record, "name"))
+    """Admit a new alias. One in an alias domain counts against the limit of the target domain."""
+    hold = partial(_hold_record, context, needs_count=_counts_aliases, dry_run=dry_run)
+    async with AsyncExitStack() as stack:
+        record = await stack.enter_async_context(hold(name))
+        if record is not None and record.alias_of:
+            target = f"@{record.alias_of}"
+            if not context.authority.covers(target):
+                raise NotPermittedError(
+                    f"{unicode_domain(record.name)} is an alias of a domain that you do not "
+                    "manage, from which a name in it would take mail",
+                    "name",
+                )
+            record = await stack.enter_async_context(hold(target))
+        if record is None or await read_targets(context.client, name):
+            yield
+        else:
             await check_capacity(context, record, aliases=1)
-        yield
+            yield
+            context.get_planned_usage(record.name).aliases += 1
 
 
 @asynccontextmanager
@@ -105,6 +123,9 @@ async def admit_quota(
             added_bytes = max_bytes - max(current_bytes, account.usage.bytes)
             await _check_storage(context, record, added_bytes, is_repair=not current_bytes)
         yield
+        used_bytes = account.usage.bytes
+        planned = context.get_planned_usage(domain)
+        planned.allocated_bytes += max(max_bytes, used_bytes) - max(current_bytes, used_bytes)
 
 
 async def check_hosted(context: AdminContext, name: str, field: str) -> list[str]:
@@ -155,6 +176,25 @@ def list_counted_domains(context: AdminContext, domain: str) -> list[str]:
     return [domain, ""] if domain == context.domain_table.get_home_domain("") else [domain]
 
 
+async def count_accounts(context: AdminContext, record: DomainRecord) -> int:
+    """Return the number of accounts and team mailboxes that count against a domain's limit."""
+    domains = list_counted_domains(context, record.name)
+    stored = await search.count_names(context.client, ACCOUNT_KINDS, domains)
+    return stored + context.get_planned_usage(record.name).accounts
+
+
+async def count_aliases(context: AdminContext, record: DomainRecord) -> int:
+    """Return the number of aliases in a domain and in its alias domains."""
+    domains = list_counted_domains(context, record.name)
+    if record.etag:
+        domains += await DomainStore(context.client).list_alias_domains(record.name)
+    count = context.get_planned_usage(record.name).aliases
+    for start in range(0, len(domains), DOMAINS_MAX):
+        batch = domains[start : start + DOMAINS_MAX]
+        count += await search.count_names(context.client, [search.ALIAS], batch)
+    return count
+
+
 async def read_record(context: AdminContext, domain: str) -> DomainRecord | None:
     """Return the current record of a domain, or None if it is not stored."""
     try:
@@ -189,16 +229,14 @@ async def check_capacity(
     added_bytes: int = 0,
 ) -> None:
     """Raise DomainLimitError unless a domain has capacity for more names and quota."""
-    for noun, kinds, added, limit in (
-        ("accounts", ACCOUNT_KINDS, accounts, record.max_accounts),
-        ("aliases", (search.ALIAS,), aliases, record.max_aliases),
+    for noun, count_names, added, limit in (
+        ("accounts", count_accounts, accounts, record.max_accounts),
+        ("aliases", count_aliases, aliases, record.max_aliases),
     ):
         if not added or limit is None:
             continue
         await _check_not_renamed(context, record.name)
-        count = await search.count_names(
-            context.client, kinds, list_counted_domains(context, record.name)
-        )
+        count = await count_names(context, record)
         if count + added > limit:
             raise DomainLimitError(
                 f"the limit on {noun} in {unicode_domain(record.name)} is {limit:,}, and this "
@@ -223,7 +261,8 @@ async def _check_storage(
             f"the free storage of {shown} is unknown, because one of its accounts has no quota; "
             "set one, or wait if the account is being renamed or restored"
         )
-    free_bytes = max(0, record.max_total_bytes - totals.allocated_bytes)
+    planned_bytes = context.get_planned_usage(record.name).allocated_bytes
+    free_bytes = max(0, record.max_total_bytes - totals.allocated_bytes - planned_bytes)
     if added_bytes > free_bytes:
         raise DomainLimitError(
             f"the quotas in {shown} are limited to {format_size(record.max_total_bytes)} in total; "
@@ -250,6 +289,10 @@ async def _hold_record(
     record = await read_record(context, domain)
     if record is None and context.domain_table.get(domain) is not None:
         raise _describe_removal(domain)
+    if dry_run and record is not None and needs_count(record):
+        async with context.get_planned_usage(domain).lock:
+            yield record
+        return
     if record is None or dry_run:
         yield record
         return
@@ -312,12 +355,12 @@ def _limits_storage(record: DomainRecord) -> bool:
     return record.max_quota_bytes is not None or record.max_total_bytes is not None
 
 
-def _describe_alias_domain(record: DomainRecord, field: str) -> InvalidValueError:
+def _describe_alias_domain(record: DomainRecord) -> InvalidValueError:
     target = unicode_domain(record.alias_of)
     return InvalidValueError(
         f"{unicode_domain(record.name)} is an alias of {target}, so a name in it would take mail "
         f"from {target}; create the name there instead",
-        field,
+        "id",
     )
 
 

@@ -74,6 +74,13 @@ async def preview_domain_rename(
         if source is None or await domains.hides_names_without_domain(context, old, new):
             raise
         plan = DomainRenameResult(old, new, {}, {}, [], 0, [])
+    if source is not None and source.alias_of == new:
+        shown = unicode_domain(old)
+        raise StateConflictError(
+            f"{shown} is already an alias of {unicode_domain(new)}, which keeps all its addresses "
+            f"working; to drop them, run `mailraft domain set {shown} --alias-of none`, and then "
+            "repeat the rename with --drop-old-addresses"
+        )
     if source is not None and source.alias_of:
         raise StateConflictError(
             f"{unicode_domain(old)} is an alias domain; add another one, and remove this one"

@@ -18,6 +18,8 @@ from mailraft.accounts.addresses import typed
 from mailraft.accounts.administration.context import AdminContext, check_etag
 from mailraft.accounts.administration.domain_limits import (
     ACCOUNT_KINDS,
+    count_accounts,
+    count_aliases,
     list_counted_domains,
     list_hosted_domains,
     suggest_domain,
@@ -150,8 +152,8 @@ async def measure_usage(context: AdminContext, record: DomainRecord) -> DomainUs
     client = context.client
     counted = list_counted_domains(context, record.name)
     accounts, aliases, storage = await asyncio.gather(
-        search.count_names(client, ACCOUNT_KINDS, counted),
-        search.count_names(client, [search.ALIAS], counted),
+        count_accounts(context, record),
+        count_aliases(context, record),
         search.sum_storage(client, counted),
     )
     alias_domains = await DomainStore(client).list_alias_domains(record.name) if record.etag else []

@@ -16,6 +16,7 @@ from mailraft.accounts.administration.errors import (
     InvalidValueError,
     NameInUseError,
     NotPermittedError,
+    StateConflictError,
 )
 from mailraft.accounts.administration.locks import hold_locks
 from mailraft.accounts.administration.name_warnings import NewNameCheck
@@ -102,9 +103,10 @@ async def reserve_name(
     The result provides the warnings. It knows only names that the caller may see.
 
     An operator needs no lock, because the store refuses a name that is in use, and an operator may
-    create another spelling of it.
+    create another spelling of it outside the stored domains.
     """
     if context.is_operator:
+        await _check_no_other_spelling(context, name, replaces_alias=replaces_alias)
         yield NewNameCheck(context.client, domains=context.domain_table)
         return
     authority = context.authority
@@ -135,6 +137,20 @@ async def reserve_name(
             if each.is_account:
                 await context.find_changeable_account(each.name)
         yield NewNameCheck(context.client, displaced, domains=context.domain_table)
+
+
+async def _check_no_other_spelling(
+    context: AdminContext, name: str, *, replaces_alias: bool
+) -> None:
+    """Refuse a second spelling of a name, which would take mail and logins from the first."""
+    # Scripts that predate stored domains may rely on ids that differ only in their spelling.
+    if context.domain_table.get(MailAddress.parse(name).domain) is None:
+        return
+    existing = await context.create_resolver().find_name(name)
+    if existing is None or existing.name == name or (replaces_alias and not existing.is_account):
+        return
+    kind = "account" if existing.is_account else "alias"
+    raise StateConflictError(f"{name} is another spelling of the existing {kind} {existing.name}")
 
 
 async def _find_displaced(context: AdminContext, address: MailAddress) -> list[DirectoryEntry]:

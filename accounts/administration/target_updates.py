@@ -8,7 +8,11 @@ from mailraft.accounts.addresses.directory import DirectoryEntry
 from mailraft.accounts.addresses.typed import extract_address
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.errors import InvalidValueError
-from mailraft.accounts.administration.targets import build_checked_entry, list_doubts
+from mailraft.accounts.administration.targets import (
+    build_checked_entry,
+    describe_unknown_targets,
+    list_doubts,
+)
 from mailraft.accounts.aliases.cleanup import verify_targets
 from mailraft.accounts.aliases.owners import TargetOwners
 from mailraft.wire.addresses import display_name, fold
@@ -56,6 +60,7 @@ class TargetUpdate:
         warnings = await verify_targets(self._context.client, stored, self._owners)
         added = [each for each in stored.targets if each not in self._before.targets]
         warnings += list_doubts(self._context, stored.name, added)
+        warnings += await describe_unknown_targets(self._context, stored.name, added, self._owners)
         return warnings + [
             f"{each} was removed, because it was meant for a deleted account; add it again if "
             "its new owner should receive this mail"

@@ -17,6 +17,7 @@ from mailraft.wire.addresses import MailAddress, ascii_domain, fold, is_valid_do
 
 # In a domain of usual length, this covers one wrong or missing letter, or two swapped ones.
 _TYPO_SIMILARITY_MIN: Final = 0.9
+_LISTED_TARGETS_MAX: Final = 10
 
 
 async def build_checked_entry(
@@ -69,6 +70,36 @@ def list_doubts(context: AdminContext, holder: str, targets: Sequence[str]) -> l
         elif _is_external(context, holder, domain) and _is_similar(domain, home):
             doubts.append(f"{target} is an external address (did you mean {unicode_domain(home)}?)")
     return doubts
+
+
+async def describe_unknown_targets(
+    context: AdminContext, holder: str, targets: Sequence[str], owners: TargetOwners
+) -> list[str]:
+    """Return a warning about the targets that do not exist in the other hosted domains.
+
+    They are permitted, because a login back end or another table of Postfix may know them.
+    """
+    checked = [each for each in targets if _may_report_absence(context, holder, each)]
+    await owners.look_up(checked)
+    unknown = list(filter(owners.is_unknown, checked))
+    if not unknown:
+        return []
+    listed = ", ".join(unknown[:_LISTED_TARGETS_MAX])
+    if len(unknown) > _LISTED_TARGETS_MAX:
+        listed += f" and {len(unknown) - _LISTED_TARGETS_MAX:,} more"
+    return [f"there is no account or alias named {listed}, so mail that is sent there may bounce"]
+
+
+def _may_report_absence(context: AdminContext, holder: str, target: str) -> bool:
+    domains = context.domain_table
+    local_part, domain = MailAddress.parse(target)
+    if not local_part or not domains.is_hosted(domain):
+        return False
+    if table.is_in_own_domain(domains, holder, target):  # An unknown target is an error there.
+        return False
+    # The warning would otherwise reveal which addresses another tenant has.
+    resolved = domains.resolve_domain(domain)
+    return context.authority.covers(f"@{resolved}") or resolved == domains.get_home_domain(holder)
 
 
 def _find_syntax_problem(target: str) -> str:

@@ -16,7 +16,11 @@ from mailraft.accounts import search
 from mailraft.accounts.addresses.directory import AddressDirectory, DirectoryEntry
 from mailraft.accounts.addresses.snapshot import SnapshotResolver
 from mailraft.accounts.addresses.typed import extract_address
-from mailraft.accounts.administration.alias_entries import admit_entry, parse_entry
+from mailraft.accounts.administration.alias_entries import (
+    admit_entry,
+    parse_entry,
+    warn_of_unknown_targets,
+)
 from mailraft.accounts.administration.context import AdminContext
 from mailraft.accounts.administration.domain_limits import check_hosted
 from mailraft.accounts.administration.errors import AdministrationError
@@ -87,7 +91,7 @@ class AliasImport:
         force: bool = False,
         dry_run: bool = False,
     ) -> None:
-        self._context = AdminContext.coerce(client)
+        self._context = AdminContext.coerce(client).for_batch(dry_run=dry_run)
         self._client = self._context.client
         self._domain = domain
         self._force = force
@@ -106,6 +110,10 @@ class AliasImport:
         planned = await self._plan(lines, addresses.directory)
         if not self._force:
             planned = await self._check(planned, addresses)
+            for each in planned:
+                await warn_of_unknown_targets(
+                    self._bind(each.source), addresses.directory, each.entry
+                )
         new_names = NewNameCheck(self._client, entries, domains=self._context.domain_table)
         for each in planned:
             new_names.assume(each.entry)  # An alias may lead to one that a later line defines.
@@ -114,9 +122,11 @@ class AliasImport:
                 self._warn(each.source, warning)
         await self._check_domains(planned)
         bar.advance(len(lines) - len(planned))
+        # A limit must reject the last lines of the file, and not arbitrary ones.
+        is_limited = any(each.max_aliases is not None for each in domains.records.values())
         await run_concurrently(
             (partial(self._store, each, addresses.directory, bar) for each in planned),
-            CONCURRENT_WRITES,
+            1 if is_limited else CONCURRENT_WRITES,
         )
         self._report.refused.sort()
         self._report.notices.sort()

@@ -54,6 +54,10 @@ class TargetOwners:
         """Return the recorded targets that name an account."""
         return [target for target, owner in self._owners.items() if owner and owner.is_account]
 
+    def is_unknown(self, target: str) -> bool:
+        """Return whether a target was looked up, and names neither an account nor an alias."""
+        return target in self._owners and self._owners[target] is None
+
     def is_obsolete(self, target: str) -> bool:
         """Return whether a stored target was meant for an account that has been deleted since.
 

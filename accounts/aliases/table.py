@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 
 from mailraft.accounts import search
 from mailraft.accounts.addresses.delimiter import DEFAULT_DELIMITER, RecipientDelimiter
@@ -50,11 +51,13 @@ async def set_alias(
     dry_run: bool = False,
     warn: Callable[[str], None] | None = None,
     domains: Domains = (),
+    admit: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
 ) -> str:
     """Create or replace an alias and return its name, in the existing spelling if there is one.
 
     `warn` is called for each other name with which the alias competes for an address. Raises
-    InvalidAliasError, or AccountExistsError if an account has the same name.
+    InvalidAliasError, or AccountExistsError if an account has the same name. `admit` encloses only
+    the write, because the lookups for a long list of targets could outlast a lock.
     """
     domain = MailAddress.parse(name).domain
     table = DomainTable.coerce(domains)
@@ -67,8 +70,10 @@ async def set_alias(
     if not force:
         await check_targets(addresses, entry, owners)
     warnings = []
+    async with admit():
+        if not dry_run:
+            await store_entry(client, entry)
     if not dry_run:
-        await store_entry(client, entry)
         warnings = await verify_targets(client, entry, owners)
     if warn is not None:
         names = NewNameCheck(client, domains=table)
@@ -216,24 +221,29 @@ async def check_targets(
 
     `owners` records what the targets lead to, so that `verify_targets` can follow the write.
     """
-    directory = None
+    directory = addresses.create_directory() if owners is None else owners.directory
     if owners is not None:
         await owners.look_up(entry.targets)
-        directory = owners.directory
     try:
         unresolved = await addresses.find_unresolved_targets(entry, directory)
     except AliasLoopError as error:
         raise AliasExpansionError(str(error), "change the targets, or add --force") from None
     # Only gateways know all local domains, so a target in another domain counts as external.
-    local_domains = {"", ascii_domain(MailAddress.parse(entry.name).domain)}
-    unknown = [
-        each for each in unresolved if ascii_domain(MailAddress.parse(each).domain) in local_domains
-    ]
+    unknown = [each for each in unresolved if is_in_own_domain(directory.table, entry.name, each)]
     if unknown:
         raise InvalidAliasError(
             f"there is no account or alias named {', '.join(unknown)}",
             "correct the name, create it first, or add --force",
         )
+
+
+def is_in_own_domain(domains: DomainTable, holder: str, target: str) -> bool:
+    """Return whether a target has no domain, that of `holder`, or an equivalent alias domain."""
+    own = ascii_domain(MailAddress.parse(holder).domain)
+    local_part, domain = MailAddress.parse(target)
+    if ascii_domain(domain) in ("", own):
+        return True
+    return bool(local_part) and domains.resolve_domain(domain) == domains.resolve_domain(own)
 
 
 async def _set_forwarding(client: AsyncClient, account_id: str, targets: Sequence[str]) -> None:

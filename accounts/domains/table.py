@@ -110,6 +110,10 @@ class DomainTable:
         target = self.records.get(record.alias_of)
         return "" if target and target.alias_of else record.alias_of
 
+    def resolve_domain(self, domain: str) -> str:
+        """Return the target of an alias domain, or else the domain itself, as A-labels."""
+        return self.get_alias_target(domain) or ascii_domain(domain)
+
     def is_suspended(self, domain: str) -> bool:
         """Return whether a domain is suspended, or is an alias of a suspended domain."""
         record = self.get(domain)

@@ -76,7 +76,7 @@ class AccountImport:
         dry_run: bool,
         state: PasswordImportState | None = None,
     ) -> None:
-        context = AdminContext.coerce(client)
+        context = AdminContext.coerce(client).for_batch(dry_run=dry_run)
         self._state = state
         self._client = context.client
         self._create = create

@@ -28,6 +28,7 @@ from mailraft.v1.account_pb2 import Account
 from mailraft.v1.common_pb2 import Grantee
 from mailraft.v1.rights_pb2 import Grant, RightsChange
 from mailraft.wire import limits
+from mailraft.wire.addresses import have_same_domain
 
 _ATTEMPTS_MAX: Final = 100
 _BACKOFF_STEP_S: Final = 0.02
@@ -47,7 +48,7 @@ async def copy_grants(
     Like `copy_settings`, this raises StateMismatchError, and a repeated call continues.
     """
     old, new = source.account_id, copy.account_id
-    keeps_anyone = moves_anyone or names.get_anyone_account(old) == names.get_anyone_account(new)
+    keeps_anyone = moves_anyone or have_same_domain(old, new)
     ids, wanted, notes = {"": "", **mailbox_ids}, {}, []
     for each in await _list_grants(client, source):
         if each.grantee.kind == common_pb2.GRANTEE_KIND_ANYONE and not keeps_anyone:

@@ -53,12 +53,14 @@ class _NamedGrantee(NamedTuple):
 
 def parse_rights(text: str) -> str:
     """Return the letters for `read`, `write`, `full` or letters. Raises InvalidGrantError."""
+    if level := RIGHTS_BY_LEVEL.get(text.lower()):
+        return level
     # Words such as "all" and "list" consist of valid letters, but would grant something else.
-    if text not in RIGHTS_BY_LEVEL and (not text or text != _sort_letters(text)):
+    if not text or text != "".join(each for each in LETTERS if each in text):
         raise InvalidGrantError(
             f"rights must be read, write, full, or letters in the order {LETTERS}"
         )
-    return RIGHTS_BY_LEVEL.get(text, text)
+    return text
 
 
 def split_changes(changes: Sequence[_T]) -> Iterator[Sequence[_T]]:

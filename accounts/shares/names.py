@@ -11,6 +11,7 @@ from typing import Final
 from mailraft.v1 import account_pb2, common_pb2
 from mailraft.v1.common_pb2 import Grantee
 from mailraft.wire import name_search
+from mailraft.wire.addresses import display_name, list_domain_spellings
 
 ANYONE: Final = "anyone"
 GROUP_ACCOUNT_PREFIX: Final = name_search.GROUP_ACCOUNT_PREFIX
@@ -35,8 +36,13 @@ def is_anyone_account(account_id: str) -> bool:
 def get_anyone_account(account_id: str) -> str:
     """Return the account that holds the pointers of `anyone` in the domain of an account."""
     _, at, domain = account_id.rpartition("@")
-    # The nodes compare domains in the same way (GRANTEE_KIND_ANYONE).
+    # Stored pointers depend on this, so each spelling of an international domain has an account.
     return GROUP_ACCOUNT_PREFIX + ANYONE + (f"@{domain.encode().lower().decode()}" if at else "")
+
+
+def list_anyone_accounts(account_id: str) -> list[str]:
+    """Return the accounts in which a user looks for the pointers of `anyone`."""
+    return list_domain_spellings(get_anyone_account(account_id))
 
 
 def make_grantee(account_id: str, incarnation: str = "") -> Grantee:
@@ -65,6 +71,16 @@ def get_holder_id(grantee: Grantee, owner_id: str = "") -> str:
         return get_anyone_account(owner_id)
     is_group = grantee.kind == common_pb2.GRANTEE_KIND_GROUP
     return GROUP_ACCOUNT_PREFIX * is_group + grantee.name
+
+
+def list_holder_ids(grantee: Grantee, owner_id: str) -> list[str]:
+    """Return all accounts that need a grantee's pointer to an owner."""
+    holder_id = get_holder_id(grantee, owner_id)
+    if grantee.kind != common_pb2.GRANTEE_KIND_ANYONE:
+        return [holder_id]
+    encoded = next(filter(str.isascii, list_domain_spellings(holder_id)), holder_id)
+    # Other users look only under the A-labels and the U-labels, and not under `Ärzte.example`.
+    return [holder_id] if holder_id in (encoded, display_name(encoded)) else [holder_id, encoded]
 
 
 def format_identifier(grantee: Grantee, group_prefix: str = COMMAND_GROUP_PREFIX) -> str:

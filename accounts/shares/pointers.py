@@ -16,7 +16,7 @@ from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.renaming.intents import read_account, read_targets
 from mailraft.accounts.retry import write_once
 from mailraft.accounts.shares.errors import TooManyOwnersError
-from mailraft.accounts.shares.names import format_identifier, get_holder_id
+from mailraft.accounts.shares.names import format_identifier, get_holder_id, list_holder_ids
 from mailraft.accounts.shares.records import (
     SharePointer,
     ShareRecords,
@@ -77,16 +77,16 @@ async def write_pointer(
     *other_changes: DocumentChange,
 ) -> None:
     """Write a pointer regardless of the limit. Raises AccountNotFoundError without a grantee."""
-    holder_id = get_holder_id(grantee, owner_id)
     if grantee.incarnation:
-        client = client.for_incarnation(holder_id, grantee.incarnation)
+        client = client.for_incarnation(get_holder_id(grantee, owner_id), grantee.incarnation)
     elif grantee.kind != common_pb2.GRANTEE_KIND_ANYONE:
         return  # A group without an incarnation is known only to the application that names it.
-    elif await read_account(client, holder_id) is None:
-        with suppress(errors.AccountExistsError):
-            await write_once(client.create_account, holder_id)
     pointer = PutDocument(locate_pointer(owner_id), incarnation.encode())
-    await write_once(client.write_documents, holder_id, [pointer, *other_changes])
+    for holder_id in list_holder_ids(grantee, owner_id):
+        if not grantee.incarnation and await read_account(client, holder_id) is None:
+            with suppress(errors.AccountExistsError):
+                await write_once(client.create_account, holder_id)
+        await write_once(client.write_documents, holder_id, [pointer, *other_changes])
 
 
 async def remove_if_unused(client: AsyncClient, pointer: SharePointer) -> bool:
@@ -146,5 +146,5 @@ async def _is_unused(client: AsyncClient, pointer: SharePointer) -> bool:
         return True
     grants = await client.list_rights(pointer.owner_id, consistency=Consistency.LINEARIZABLE)
     return all(
-        get_holder_id(each.grantee, pointer.owner_id) != pointer.holder_id for each in grants
+        pointer.holder_id not in list_holder_ids(each.grantee, pointer.owner_id) for each in grants
     )

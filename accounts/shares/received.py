@@ -91,14 +91,28 @@ class ShareFinder:
         self, owner_id: str, incarnation: str, actor: Principal | None = None
     ) -> AccessList:
         """Return the access list of an owner. Its changes are visible in this process at once."""
-        forget = partial(self._skipped.pop, names.get_anyone_account(owner_id), False)
+
+        def forget() -> None:
+            for holder_id in names.list_anyone_accounts(owner_id):
+                self._skipped.pop(holder_id, None)
+
         return AccessList(self.client, owner_id, incarnation, self.policy, actor, on_grant=forget)
 
     async def list_public_pointers(
         self, user_id: str, *, cached: bool
     ) -> list[SharePointer] | None:
         """Return the pointers of `anyone` in a user's domain, or None if they are unavailable."""
-        holder_id = names.get_anyone_account(user_id)
+        pointers = []
+        for holder_id in names.list_anyone_accounts(user_id):
+            found = await self._read_public_pointers(holder_id, cached=cached)
+            if found is None:
+                return None
+            pointers += found
+        return pointers
+
+    async def _read_public_pointers(
+        self, holder_id: str, *, cached: bool
+    ) -> list[SharePointer] | None:
         is_empty = self._skipped.get(holder_id)
         if cached and is_empty is not None:
             return [] if is_empty else None

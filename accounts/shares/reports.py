@@ -12,7 +12,7 @@ from mailraft.accounts.listing import list_accounts
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.errors import UnknownGranteeError
 from mailraft.accounts.shares.grantees import filter_current, find_named_account
-from mailraft.accounts.shares.grants import resolve_grantee
+from mailraft.accounts.shares.grants import AccessList, resolve_grantee
 from mailraft.accounts.shares.groups import list_members
 from mailraft.accounts.shares.pointers import CONCURRENT_ACCOUNTS_MAX
 from mailraft.accounts.shares.policy import SharingPolicy
@@ -22,6 +22,7 @@ from mailraft.client.paths import build_paths
 from mailraft.common.concurrency import run_concurrently
 from mailraft.v1 import account_pb2, common_pb2
 from mailraft.v1.rights_pb2 import Grant
+from mailraft.wire.addresses import have_same_domain
 
 
 class GrantDescription(NamedTuple):
@@ -105,7 +106,7 @@ async def list_received(client: AsyncClient, user: account_pb2.Account) -> list[
 
     async def describe(owner_id: str) -> list[GrantDescription]:
         grantees = list(own)
-        if names.get_anyone_account(owner_id) == names.get_anyone_account(user.account_id):
+        if have_same_domain(owner_id, user.account_id):
             grantees.append(names.parse_identifier(names.ANYONE))
         try:
             grants = await client.list_rights(owner_id, consistency=Consistency.LINEARIZABLE)
@@ -130,10 +131,41 @@ async def describe_other_access(
         return [f"the rights of groups were not checked: {error}"]
     if user.kind != common_pb2.GRANTEE_KIND_ACCOUNT:
         return []
-    is_in_domain = names.get_anyone_account(owner_id) == names.get_anyone_account(user.name)
+    is_in_domain = have_same_domain(owner_id, user.name)
     remaining = {
         each.grantee
         for each in grants
         if user.name in each.members or (each.grantee == names.ANYONE and is_in_domain)
     }
     return [f"{user.name} still has rights through {each}" for each in sorted(remaining)]
+
+
+def describe_missing_rights(letters: str) -> list[str]:
+    """Return a warning if some rights alone do not let the grantee find or open a mailbox."""
+    if not letters or {"l", "r"} <= set(letters):
+        return []
+    effect = (
+        "without r, the grantee cannot open the mailbox"
+        if "l" in letters
+        else "without l, the share is invisible to the grantee"
+    )
+    advice = "the usual values are read, write and full"
+    return [f"the rights {letters} are letters of RFC 4314: {effect}; {advice}"]
+
+
+async def describe_shared_subfolders(
+    client: AsyncClient, owner: account_pb2.Account, mailbox_id: str, revoked: Sequence[Grant]
+) -> list[str]:
+    """Return a warning if the subfolders of a mailbox keep grants that it has lost itself."""
+    acl = AccessList(client, owner.account_id, owner.incarnation, SharingPolicy())
+    try:
+        subfolders = set(await acl.list_subtree(mailbox_id)) - {mailbox_id}
+        grants = await client.list_rights(owner.account_id, consistency=Consistency.LINEARIZABLE)
+    except errors.MailraftError as error:
+        return [f"the rights in subfolders were not checked: {error}"]
+    grantees = [each.grantee for each in revoked]
+    shared = subfolders & {each.mailbox_id for each in grants if each.grantee in grantees}
+    if not shared:
+        return []
+    subject = "1 subfolder remains" if len(shared) == 1 else f"{len(shared):,} subfolders remain"
+    return [f"{subject} shared; repeat the command with --subfolders"]

@@ -1,10 +1,13 @@
-"""Lets people read and type the international domain of an account in Unicode."""
+"""Lets people read and type an account in other spellings, such as a domain in Unicode."""
 
 from __future__ import annotations
 
+import asyncio
 import re
 import sys
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -18,6 +21,8 @@ if TYPE_CHECKING:
 ExactAccountArgument = Annotated[
     str, typer.Argument(metavar="ACCOUNT", help="Account ID, in its exact spelling.")
 ]
+_ACCOUNT_PARAMETERS = ("account", "accounts", "to")
+_HINT_TIMEOUT_S = 5.0
 _DOMAIN_PART = re.compile(r"@[\w.-]+")
 
 
@@ -45,3 +50,21 @@ async def find_stored_id(client: AsyncClient, name: str) -> str:
             break  # The command reports this itself, if it needs the account.
         return each
     return name
+
+
+async def suggest_stored_id(client: AsyncClient, parameters: Mapping[str, Any]) -> str:
+    """Return a hint if a command names an account that is stored in another spelling, or ""."""
+    from mailraft.accounts.addresses.resolver import AddressResolver
+
+    names: list[str] = []
+    for value in filter(None, map(parameters.get, _ACCOUNT_PARAMETERS)):
+        names += value if isinstance(value, list) else [str(value)]
+    resolver = AddressResolver(client)
+    # A failed lookup must not replace the error of the command.
+    with suppress(errors.MailraftError, TimeoutError):
+        async with asyncio.timeout(_HINT_TIMEOUT_S):
+            for name in names:
+                entry = await resolver.find_name(name)
+                if entry is not None and entry.is_account and entry.name != name:
+                    return f"the account with this address has the ID {entry.name}"
+    return ""

@@ -25,6 +25,7 @@ from mailraft.cluster.cli.international import (
     ExactAccountArgument,
     find_stored_id,
     has_unicode_domain,
+    suggest_stored_id,
 )
 from mailraft.cluster.cli.output import (
     Output,
@@ -38,6 +39,7 @@ from mailraft.cluster.cli.output import (
 from mailraft.cluster.cli.quantities import make_duration_parser
 from mailraft.cluster.errors import ClusterError, ExitCode, NotConfirmedError, UnreachableError
 from mailraft.common.progress import show_steps
+from mailraft.wire import errors
 
 if TYPE_CHECKING:
     from mailraft.client import AsyncClient
@@ -206,8 +208,6 @@ class CommandSession:
 
         If an identical job is already running, return that job instead.
         """
-        from mailraft.wire import errors
-
         try:
             return await start
         except errors.JobConflictError:
@@ -271,6 +271,11 @@ def _build_command(role: str, function: CommandFunction[P]) -> Callable[..., Non
                         session.warn(f"the account with this address has the ID {stored}")
                 await cast("Any", function)(session, **parameters)
                 print_warnings(session.deferred_warnings)
+            except errors.AccountNotFoundError as error:
+                # The usual advice to create the account would lead to a second spelling of it.
+                if hint := await suggest_stored_id(session.client, parameters):
+                    fail(output, error.name, error.message, hint, ExitCode.NOT_FOUND)
+                raise
             finally:
                 await session.close()
 

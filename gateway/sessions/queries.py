@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import re
 from collections.abc import Sequence
 from contextlib import suppress
-from fnmatch import translate
 from typing import Final
 
 from mailraft.client import MailraftError
 from mailraft.gateway.sessions.registry import CLOSE_GRACE_S, ClientSession, SessionRegistry
 from mailraft.gateway.sessions.revocation import RevocationMonitor
 from mailraft.v1 import session_pb2 as pb
+from mailraft.wire.addresses import matches_pattern
 
 KICKED: Final = "Disconnected by the administrator"
 PAGE_SESSIONS_MAX: Final = 2_000
@@ -27,14 +26,13 @@ class SessionFilter:
     def __init__(self, account_pattern: str, networks: Sequence[str]) -> None:
         if len(networks) > NETWORKS_MAX:
             raise ValueError(f"at most {NETWORKS_MAX} networks can be given")
-        self._pattern = re.compile(translate(account_pattern or "*"))
-        self._account_id = account_pattern
+        self._pattern = account_pattern or "*"
         self._networks = [ipaddress.ip_network(each, strict=False) for each in networks]
 
     def matches(self, session: ClientSession) -> bool:
         account_id = session.user.account_id
         # An account whose id contains a wildcard character can be named exactly.
-        if account_id != self._account_id and not self._pattern.match(account_id):
+        if account_id != self._pattern and not matches_pattern(account_id, self._pattern):
             return False
         if not self._networks:
             return True

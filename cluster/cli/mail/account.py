@@ -273,6 +273,7 @@ async def _update_accounts(
     from mailraft.accounts.administration.accounts import update_account
 
     context = await load_admin_context(session)
+    context = context.for_batch(dry_run=dry_run)
 
     async def update_one(account: str) -> tuple[account_pb2.Account, account_pb2.Account]:
         before = await context.find_account(account)

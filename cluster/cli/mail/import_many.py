@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 
@@ -30,6 +29,7 @@ from mailraft.migrate.imports.report import ImportReport
 from mailraft.migrate.sources.imap_login import obtain_secret
 from mailraft.migrate.sources.symlinks import is_absent
 from mailraft.migrate.sources.template import LocationTemplate
+from mailraft.wire.addresses import matches_pattern
 
 # Each import has several writes in flight, and buffers their messages.
 CONCURRENT_IMPORTS = 4
@@ -64,6 +64,7 @@ async def import_accounts(
         raise bulk.NoMatchingAccountError(pattern)
     reports: dict[str, ImportReport] = {}
     context = await load_admin_context(session)
+    context = context.for_batch(dry_run=options.dry_run)
     new_names = NewNameCheck(session.client, domains=context.domain_table)
     if options.sharing is not None and not options.dry_run:
         # An owner may be imported before the users with whom it shares.
@@ -112,12 +113,12 @@ def _find_sources(
         try:
             locations[account] = template.expand(account)
         except SettingsError as error:
-            if fnmatchcase(account, pattern):
+            if matches_pattern(account, pattern):
                 run.record_failure(account, error.message)
     owners = Counter(locations.values())
     sources, without_source = {}, []
     for account, location in locations.items():
-        if not fnmatchcase(account, pattern):
+        if not matches_pattern(account, pattern):
             continue
         try:
             has_source = template.is_url or _has_contents(Path(location))
@@ -160,9 +161,11 @@ def _has_contents(path: Path) -> bool:
 def _may_match(account: str, pattern: str) -> bool:
     """Return whether a pattern may select an account ID in which "*" stands for unknown parts."""
     if "*" not in account:
-        return fnmatchcase(account, pattern)
+        return matches_pattern(account, pattern)
     domain = account.rpartition("@")[2]
-    return domain == "*" or "@" not in pattern or fnmatchcase(domain, pattern.rpartition("@")[2])
+    if domain == "*" or "@" not in pattern:
+        return True
+    return matches_pattern(f"@{domain}", f"@{pattern.rpartition('@')[2]}")
 
 
 def _print_reports(

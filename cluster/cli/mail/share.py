@@ -143,6 +143,7 @@ async def grant(
     )
     described = await reports.describe_grants(session.client, owner, granted)
     _print_change(session, "granted", described, dry_run=dry_run)
+    print_warnings(reports.describe_missing_rights(letters or ""))
 
 
 @app.command()
@@ -185,6 +186,10 @@ async def revoke(
     )
     revoked = await reports.describe_grants(client, owner, removed)
     _print_change(session, "revoked", revoked, dry_run=dry_run)
+    if mailbox_id and not subfolders:
+        print_warnings(
+            await reports.describe_shared_subfolders(client, account, mailbox_id, removed)
+        )
     print_warnings(await reports.describe_other_access(client, owner, mailbox_id, grantee, policy))
     print_warnings(await teams.describe_passwords(client, account))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -21,6 +20,7 @@ from mailraft.cluster.errors import ExitCode, FileError, SettingsError
 from mailraft.common import private_files
 from mailraft.common.file_status import exists, is_directory, is_file, is_symlink
 from mailraft.common.progress import show_progress
+from mailraft.wire.addresses import matches_pattern
 from mailraft.wire.limits import PAGE_SIZE_MAX
 from mailraft.wire.name_search import is_internal_account
 
@@ -147,7 +147,7 @@ async def export_accounts(
     accounts = [
         each
         async for each in listing
-        if fnmatchcase(each.account_id, pattern) and not is_internal_account(each.account_id)
+        if matches_pattern(each.account_id, pattern) and not is_internal_account(each.account_id)
     ]
     with show_progress("exported", len(accounts), in_bytes=False) as bar:
         table = await account_export.export_accounts(session.client, accounts, bar)

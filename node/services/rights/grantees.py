@@ -6,6 +6,7 @@ from mailraft.node.mailstore.rights.grants import compute_grantee_id
 from mailraft.node.services import validate
 from mailraft.v1 import common_pb2 as pb
 from mailraft.wire import limits, tokens
+from mailraft.wire.addresses import have_same_domain
 
 
 def list_grantee_ids(principal: pb.Principal, owner_id: str) -> list[bytes]:
@@ -25,7 +26,7 @@ def list_grantee_ids(principal: pb.Principal, owner_id: str) -> list[bytes]:
             raise validate.bad_field_error("principal.groups", "each must have the kind GROUP")
         check_grantee(group, "principal.groups")
         ids.append(compute_grantee_id(group.kind, group.name, group.incarnation))
-    if _get_domain(principal.account_id) == _get_domain(owner_id):
+    if have_same_domain(principal.account_id, owner_id):
         ids.append(compute_grantee_id(pb.GRANTEE_KIND_ANYONE))
     return list(dict.fromkeys(ids))
 
@@ -55,8 +56,3 @@ def _check_incarnation(value: str, field: str) -> None:
         is_valid = False
     if not is_valid:
         raise validate.bad_field_error(field, "is not a valid account incarnation")
-
-
-def _get_domain(account_id: str) -> bytes | None:
-    _, separator, domain = account_id.rpartition("@")
-    return domain.encode().lower() if separator else None

@@ -266,7 +266,8 @@ class _GranteeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GranteeKi
     """Every principal that has a group with this name and incarnation."""
     GRANTEE_KIND_ANYONE: _GranteeKind.ValueType  # 3
     """Every principal in the owner's domain, which is the text after the last @ of an account ID,
-    compared without ASCII case. All IDs without an @ form one domain.
+    compared without ASCII case. From release 0.7.0 on, an international domain is compared as
+    A-labels (RFC 5890). All IDs without an @ form one domain.
     """
 
 class GranteeKind(_GranteeKind, metaclass=_GranteeKindEnumTypeWrapper): ...
@@ -279,7 +280,8 @@ GRANTEE_KIND_GROUP: GranteeKind.ValueType  # 2
 """Every principal that has a group with this name and incarnation."""
 GRANTEE_KIND_ANYONE: GranteeKind.ValueType  # 3
 """Every principal in the owner's domain, which is the text after the last @ of an account ID,
-compared without ASCII case. All IDs without an @ form one domain.
+compared without ASCII case. From release 0.7.0 on, an international domain is compared as
+A-labels (RFC 5890). All IDs without an @ form one domain.
 """
 Global___GranteeKind: _TypeAlias = GranteeKind  # noqa: Y015
 

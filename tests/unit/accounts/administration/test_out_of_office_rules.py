@@ -19,6 +19,7 @@ from mailraft.client import errors
 from mailraft.sieve import Context, Message, Vacation, compile_script, run
 from mailraft.v1.cluster_pb2 import GetDeliveryCapabilitiesResponse as Capabilities
 from mailraft.v1.session_pb2 import GatewayDelivery
+from mailraft.wire.server import access
 from renamed_site import open_site
 from sharing_steps import create_accounts, create_group, share
 
@@ -145,3 +146,9 @@ def test_a_stored_record_becomes_an_equivalent_script():
         actions = run([script], Message.from_bytes(b"\r\n"), Context(time_s=time_s)).actions
         sent = [(each.subject, each.reason) for each in actions if isinstance(each, Vacation)]
         assert sent == [('"a"', "${b} \\")] * count
+
+
+def test_commands_and_pages_may_read_the_settings_of_gateways():
+    """Commands present the certificate of a service, and need the gateways' time zone too."""
+    roles = access.TABLE["/mailraft.v1.ClusterService/GetDeliveryCapabilities"]
+    assert {access.Role.SERVICE, access.Role.WEB} <= roles

@@ -152,3 +152,34 @@ def test_the_out_of_office_reply_of_a_team():
     assert run(f"{command} 24.12.2130") == predicted == run("out-of-office show info")
     disabled = run("out-of-office disable info")
     assert (disabled["state"], disabled["text_body"]) == ("off", "Grüße")
+
+
+def test_surprising_shares_cause_a_warning():
+    """Letters can leave a share invisible, and a revocation can leave subfolders shared."""
+    assert "invisible" in run_line("share grant alice carol --rights rw").stderr
+    assert "read, write, full" in run_line("share grant alice carol --rights Owner").stderr
+    run("mailbox create alice P")
+    run("mailbox create alice P/Q")
+    assert not run_line("share grant alice bob --mailbox P --subfolders --rights Full").stderr
+    assert "1 subfolder remains" in run_line("share revoke alice bob --mailbox P").stderr
+    assert len(run("share revoke alice bob --mailbox P --subfolders")) == 1
+
+
+def test_an_error_names_the_stored_spelling():
+    """Only a name that is unused in every spelling gets the advice to create it."""
+    for line in ("out-of-office show Alice", "account delete Alice --yes"):
+        assert "has the ID alice" in run_line(line).stderr
+    assert "create it" in run_line("out-of-office show dora").stderr
+
+
+def test_the_advice_to_drop_an_alias_domain_works():
+    """The old domain of a rename has become an alias of the new one."""
+    run("domain add s.test")
+    run("account create ann@s.test")
+    run("domain rename s.test r.test --yes")
+    run("domain set s.test --alias-of r.test")
+    repeat = "domain rename s.test r.test --yes --drop-old-addresses"
+    advice = run_line(repeat).stderr.split("`")[1]
+    run(advice.removeprefix("mailraft "))
+    run(repeat)
+    assert "s.test" not in run_line("domain list").stdout
