@@ -75,9 +75,9 @@ async def test_spellings_and_gateways_share_one_account(store, monkeypatch):
     names = ("Carol", "carol@example.org", "CAROL@Example.ORG", "carol")
     all_ready, create_account = asyncio.Barrier(len(names)), store.create_account
 
-    async def create_together(account_id):
+    async def create_together(account_id, **options):
         await asyncio.wait_for(all_ready.wait(), 60)
-        return await create_account(account_id)
+        return await create_account(account_id, **options)
 
     monkeypatch.setattr(store, "create_account", create_together)
     users = await asyncio.gather(
@@ -148,7 +148,7 @@ async def test_a_token_creates_no_account_in_a_foreign_domain(store):
 async def test_a_refused_creation_is_temporary(store, monkeypatch):
     """A node that does not let the gateway create accounts causes a temporary failure."""
 
-    async def refuse(*_):
+    async def refuse(*_, **_options):
         raise errors.MethodNotAllowedError
 
     monkeypatch.setattr(store, "create_account", refuse)
