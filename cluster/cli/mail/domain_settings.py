@@ -131,7 +131,7 @@ async def set_(
 
     The value `none` removes a setting. Existing accounts keep their quotas.
 
-    Example: mailraft domain set example.org --default-quota 2G --max-storage 100G
+    Example: mailraft domain set example.org --default-quota 2G
 
     Example: mailraft domain set example.org --max-accounts none
     """

@@ -62,7 +62,7 @@ async def set_(
     Values that you omit stay as they were. A day is written as 2030-12-24, 24.12.2030,
     "24 Dec 2030", today or tomorrow. The account's Sieve scripts are not changed, and still run.
 
-    Example: mailraft out-of-office set alice --text "I am away." --last-day tomorrow
+    Example: mailraft out-of-office set alice --text "Away." --last-day today
     """
     from mailraft.accounts.administration.out_of_office import ReplyChange
 

@@ -111,7 +111,7 @@ async def grant(
     Without --mailbox, the rights apply to all present and future mailboxes. They replace the
     grantee's earlier grant for the same mailbox or account.
 
-    Example: mailraft share grant alice bob --mailbox Projects --subfolders --rights write
+    Example: mailraft share grant alice bob --mailbox Projects --subfolders
 
     Example: mailraft share grant alice group:assistants --rights full --send-as
     """

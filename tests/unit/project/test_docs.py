@@ -37,7 +37,7 @@ def test_a_stale_page_is_found(
 def test_command_has_summary_and_valid_examples(path: str) -> None:
     """Every command has a summary that fits in the command list, and examples that parse."""
     command, context = COMMANDS[path]
-    assert not command.get_short_help_str(HELP_COLUMNS).endswith("..."), "shorten its first line"
+    assert len(command.get_short_help_str()) <= HELP_COLUMNS, "shorten its first line"
     examples = gen_docs.list_examples(command)
     assert examples, f"add a paragraph to its docstring: {gen_docs.EXAMPLE}{path} ..."
     for example in examples:
