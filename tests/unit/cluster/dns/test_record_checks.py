@@ -103,7 +103,7 @@ def test_another_domain(tmp_path):
     zone = invoke("domain dns example.net").stdout + HOSTS + "mail.example.net. A 192.0.2.1\n"
     with serve_records(zone + "mail.example.net. AAAA 2001:db8::1\n") as address:
         options = ("--only=dns", "--domain=example.net", f"--name-server={address}")
-        for directory, count in ((host.directory, 5), (local, 10)):
+        for directory, count in ((host.directory, 5), (local, 11)):
             findings = run_doctor("--dir", directory, *options).findings
             assert [each["status"] for each in findings] == ["ok"] * count
 

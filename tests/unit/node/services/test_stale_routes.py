@@ -181,10 +181,13 @@ async def test_every_rpc_checks_ownership_after_waiting(nodes, mail, monkeypatch
 
 def test_every_rpc_that_reads_a_whole_shard_is_known():
     """A new one must use stale_routes.read_listed_slots, and needs a test in this file."""
+    # These ask the gateways that are connected to the nodes, and read no account.
+    about_gateways = ("SessionService", "GetDeliveryCapabilities")
     assert {
         each.name
         for each in METHODS.values()
-        if each.route in (Route.SHARD, Route.EVERY_SHARD) and "SessionService" not in each.path
+        if each.route in (Route.SHARD, Route.EVERY_SHARD)
+        and not any(name in each.path for name in about_gateways)
     } == {"ListAccounts", "ListAliases", "ListDueDocuments", "SearchNames", "WatchShard"}
 
 
