@@ -40,6 +40,7 @@ PURE = ("mailraft.node.consensus", "mailraft.node.mailstore")
 ENTRY_POINTS = {
     "mailraft.cluster.cli": "the console script of pyproject.toml",
     "mailraft.cluster.cli.__main__": "the module that a local cluster runs in its processes",
+    "mailraft.accounts.administration.released": "functions that 0.6.0 offered to applications",
     "mailraft.client.metrics": "optional client metrics for applications",
     "mailraft.cluster.setup.installer.command": "the main module of a bundle",
     "mailraft.cluster.setup.quorum": "the check that the installer runs before a node restarts",
