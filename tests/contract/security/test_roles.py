@@ -454,6 +454,8 @@ async def test_web_changes_are_audited_with_the_person(ports: ServingPorts, port
         )
         await web.write_documents(f"{port}-0", [PutDocument("web/sessions/1", b"")])
     for server in (port, "node"):
-        lines = ports.read_audit_log(server)[-len(expected) :]
+        # A client repeats a slow call, so a change can have more than one line.
+        logged = ports.read_audit_log(server)
+        lines = [each for each in logged if each.get("account") in dict(expected)]
         assert {(each["account"], each["actor"]) for each in lines} == set(expected)
         assert {each["caller"] for each in lines} == {"web/pages"}

@@ -215,6 +215,8 @@ async def test_each_size_is_read_once(pop3_port, store, monkeypatch):
     get_messages, reads, failing_uids = AsyncClient.get_messages, [], {3}
 
     async def record(self, account, uid_set, **options):
+        # The index would provide the sizes whenever it is faster than the login.
+        options["include_imap_summaries"] = False
         if options.get("view") == MessageView.HEADER:
             if uid_set.ranges[0] in failing_uids:
                 raise errors.UnavailableError
