@@ -120,12 +120,6 @@ SETTINGS = (
         zero_word="never",
     ),
     ClusterSetting(
-        "purge_when_full",
-        "whether a full disk purges expunged mail early",
-        _format_flag,
-        _parse_flag,
-    ),
-    ClusterSetting(
         "auto_split", "whether shards split and move automatically", _format_flag, _parse_flag
     ),
     ClusterSetting(
@@ -141,6 +135,12 @@ SETTINGS = (
         str,
         _parse_number,
         default=limits.DEFAULT_SPLIT_WRITES_PER_S,
+    ),
+    ClusterSetting(
+        "purge_when_full",
+        "whether a full disk purges expunged mail early",
+        _format_flag,
+        _parse_flag,
     ),
     ClusterSetting(
         "undelete_window_ms",
