@@ -34,6 +34,7 @@ from mailraft.accounts.administration.errors import (
 )
 from mailraft.accounts.administration.quotas import QUOTA_MAX
 from mailraft.accounts.aliases.table import list_aliases
+from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.domains.records import AddressPolicy, DomainRecord
 from mailraft.accounts.domains.store import DomainStore
 from mailraft.accounts.renaming.domain_plan import LISTED_NAMES_MAX, DomainNotFoundError
@@ -51,7 +52,6 @@ LIMIT_FIELDS: Final = (
     "max_quota_bytes",
     "max_total_bytes",
 )
-_ATTEMPTS_MAX: Final = 20
 
 
 class DomainChanges(TypedDict, total=False):
@@ -187,12 +187,13 @@ async def update_domain(
 ) -> ChangedDomain:
     """Change the specified fields of a domain. No account or alias is changed."""
     await _check_may_change(context)
-    for _ in range(_ATTEMPTS_MAX):
+
+    async def attempt() -> ChangedDomain:
         current = await get_domain(context, text)
         check_etag(get_etag(current), etag)
-        with suppress(errors.EtagMismatchError):
-            return await _save(context, current, changes, dry_run=dry_run)
-    raise errors.OverloadedError("the domain keeps changing; try again")
+        return await _save(context, current, changes, dry_run=dry_run)
+
+    return await retry_on_conflict("the domain", attempt, has_etag=bool(etag))
 
 
 async def remove_domain(
@@ -235,7 +236,8 @@ async def update_policy(
     """Change the specified values of the address policy."""
     await _check_may_change(context)
     store = DomainStore(context.client)
-    for _ in range(_ATTEMPTS_MAX):
+
+    async def attempt() -> AddressPolicy:
         policy = await store.get_policy()
         if share_across_domains is not None:
             policy = replace(policy, share_across_domains=share_across_domains)
@@ -244,9 +246,9 @@ async def update_policy(
                 policy = replace(policy, recipient_delimiter=recipient_delimiter)
             except ValueError as error:
                 raise InvalidValueError(str(error), "recipient_delimiter") from None
-        with suppress(errors.EtagMismatchError):
-            return policy if dry_run else await store.set_policy(policy)
-    raise errors.OverloadedError("the address policy keeps changing; try again")
+        return policy if dry_run else await store.set_policy(policy)
+
+    return await retry_on_conflict("the address policy", attempt)
 
 
 def apply_changes(record: DomainRecord, changes: DomainChanges) -> DomainRecord:
