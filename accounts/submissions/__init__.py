@@ -1,0 +1,1 @@
+"""The rules and the stored records of the mail that accounts send."""

@@ -1,0 +1,1 @@
+"""Delivers mail to addresses, with their aliases, extensions and Sieve scripts."""

@@ -1,0 +1,1 @@
+"""gRPC as a protocol of the gateway: the services that log in, deliver and send."""

@@ -1,0 +1,1 @@
+"""Builds a message from fields such as its recipients, its text and its attachments."""
