@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import html
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 # These tags separate words. As in browsers, all other tags, including unknown ones, are inline.
-_BLOCK_TAGS: Final = frozenset((
+BLOCK_TAGS: Final = frozenset((
     "address", "article", "aside", "blockquote", "body", "br", "caption", "center", "dd", "details",
     "dialog", "dir", "div", "dl", "dt", "fieldset", "figcaption", "figure", "footer", "form",
     "frame", "h1", "h2", "h3", "h4", "h5", "h6", "head", "header", "hr", "html", "iframe", "legend",
@@ -36,7 +36,7 @@ _LONG_NUMBER = re.compile(r"&#[xX]?[0-9a-fA-F]{20,};?")
 
 def extract_text(source: str, links: list[str] | None = None) -> str:
     """Return the visible text of HTML, and append its link targets to `links` if that is given."""
-    return unescape_references("".join(_iter_text_runs(source, [] if links is None else links)))
+    return unescape_references("".join(iter_text_runs(source, [] if links is None else links)))
 
 
 def _complete_tag(tag: str, text: str) -> tuple[str, str]:
@@ -63,21 +63,31 @@ def unescape_references(text: str) -> str:
     return html.unescape(_LONG_NUMBER.sub("", text)) if "&" in text else text
 
 
-def _iter_text_runs(source: str, links: list[str]) -> Iterator[str]:
+def _find_text_after(terminator: str, piece: str) -> str | None:
+    """Return the text after the end of a comment, style or script, or None if it continues."""
+    if terminator == "-->":
+        _, closes, text = piece.partition(terminator)
+        return text if closes else None
+    tag, closes, text = piece.partition(">")
+    return text if closes and tag.lower().startswith(terminator) else None
+
+
+def iter_text_runs(
+    source: str, links: list[str], on_tag: Callable[[str, bool], None] | None = None
+) -> Iterator[str]:
+    """Yield the text between the tags, still escaped, and a space for each tag in BLOCK_TAGS.
+
+    `on_tag` first receives the name of each tag, and whether it is an end tag.
+    """
     first, *pieces = source.split("<", TAGS_MAX)
     yield first
     rest = pieces.pop() if len(pieces) == TAGS_MAX else ""
     terminator = ""  # The terminator of the comment, style or script that is being skipped.
     for piece in pieces:
         if terminator:
-            if terminator == "-->":
-                _, closes, text = piece.partition(terminator)
-            else:
-                tag, closes, text = piece.partition(">")
-                closes = closes if tag.lower().startswith(terminator) else ""
-            if closes:
+            if (after := _find_text_after(terminator, piece)) is not None:
                 terminator = ""
-                yield text
+                yield after
             continue
         if piece.startswith("!--"):
             _, closes, text = piece[1:].partition("-->")
@@ -92,6 +102,8 @@ def _iter_text_runs(source: str, links: list[str]) -> Iterator[str]:
         complete_tag, text = _complete_tag(tag, text)
         if name[1].lower() in _LINKS and (target := _find_link_target(complete_tag)):
             links.append(target)
+        if on_tag is not None:
+            on_tag(name[1].lower(), tag.startswith("/"))
         match name[1].lower():
             case "img" | "area":
                 alt = _ALT.search(tag)
@@ -99,7 +111,7 @@ def _iter_text_runs(source: str, links: list[str]) -> Iterator[str]:
             case found if found in _INVISIBLE_TAGS and "/" not in (tag[0], tag[-1]):
                 terminator = f"/{found}"
                 continue
-            case found if found in _BLOCK_TAGS:
+            case found if found in BLOCK_TAGS:
                 yield " "
             case _:
                 pass

@@ -34,7 +34,6 @@ from mailraft.gateway.filtering.plan import (
 )
 from mailraft.gateway.filtering.scheduler import INLINE_READ_MAX_BYTES
 from mailraft.gateway.mailboxes import flags
-from mailraft.gateway.outgoing import fields
 from mailraft.gateway.outgoing.identity import digest_body, digest_header
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.notification import compose_notification
@@ -46,6 +45,7 @@ from mailraft.gateway.outgoing.vacation import (
     derive_reply_key,
     list_possible_aliases,
 )
+from mailraft.mime.compose.header import format_field, remove_controls
 from mailraft.mime.encoded_words import encode_words
 from mailraft.sieve import MarkDuplicate, Notify, Redirect, Reject, Result, Store, Vacation
 from mailraft.sieve.errors import quote
@@ -85,7 +85,7 @@ def sanitize_reason(reason: str) -> str:
     """Return the reason of a rejection as one line of ASCII (RFC 5429 section 2.1.1)."""
     decomposed = unicodedata.normalize("NFKD", reason[: 4 * REASON_MAX_CHARS].replace("ß", "ss"))
     text = "".join(each for each in decomposed if not unicodedata.combining(each))
-    text = " ".join(fields.remove_controls(text).split())
+    text = " ".join(remove_controls(text).split())
     line = text.encode("ascii", "replace").decode()[:REASON_MAX_CHARS]
     # Text in another alphabet would consist of question marks.
     return line if 2 * line.count("?") < len(line.replace(" ", "")) else DEFAULT_REASON
@@ -174,7 +174,7 @@ class Planner:
         failure = self.plan.failures[0]
         position = f"line {failure.line}, column {failure.column}: " if failure.line else ""
         text = f"{failure.script}: {position}{failure.message}"[:ERROR_FIELD_MAX_CHARS]
-        added = fields.format_field(ERROR_FIELD, encode_words(fields.remove_controls(text)))
+        added = format_field(ERROR_FIELD, encode_words(remove_controls(text)))
         header = self._message.header if copy.header is None else copy.header
         if len(self._message.replace_header(header)) + len(added) > limits.UPLOAD_MAX_BYTES:
             return copy

@@ -9,6 +9,7 @@ from mailraft.gateway.outgoing.mail import (
     OutgoingPolicy,
     to_smtp_address,
 )
+from mailraft.mime.compose.header import format_field
 
 
 def compose_delivery_status(
@@ -20,22 +21,22 @@ def compose_delivery_status(
     """
     recipient = to_smtp_address(incoming.sender, "envelope sender")
     user = to_smtp_address(incoming.recipient, "envelope recipient")
-    status = [fields.format_field("Reporting-MTA", f"dns; {policy.hostname}"), b"\r\n"]
+    status = [format_field("Reporting-MTA", f"dns; {policy.hostname}"), b"\r\n"]
     if envelope_id:
-        status.insert(0, fields.format_field("Original-Envelope-Id", envelope_id))
+        status.insert(0, format_field("Original-Envelope-Id", envelope_id))
     if original_recipient:
         status.append(reports.format_recipient("Original-Recipient", original_recipient))
     status += [
         reports.format_recipient("Final-Recipient", user),
-        fields.format_field("Action", "delivered"),
-        fields.format_field("Status", "2.0.0"),
+        format_field("Action", "delivered"),
+        format_field("Status", "2.0.0"),
     ]
     message_id = incoming.derive_message_id(policy, "dsn")
     text = f"Your message to <{original_recipient or user}> has been delivered.\n"
     subject = fields.decode_text(incoming.get_first_value("subject"))
     content = [
         reports.format_author(policy, user),
-        fields.format_field("To", fields.format_mailbox("", recipient)),
+        format_field("To", fields.format_mailbox("", recipient)),
         fields.format_subject(f"Delivered: {subject}" if subject else "Delivered message"),
         fields.format_reply_fields(incoming, message_id, "dsn"),
         reports.format_report("delivery-status", text, b"".join(status), incoming),

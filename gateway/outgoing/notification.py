@@ -16,6 +16,8 @@ from mailraft.gateway.outgoing.mail import (
     to_smtp_address,
 )
 from mailraft.mime.addresses import parse_addresses
+from mailraft.mime.compose.body import format_text_part
+from mailraft.mime.compose.header import format_field, remove_controls
 from mailraft.sieve.actions import Notification, Notify
 from mailraft.sieve.field_encoding import encode_field
 from mailraft.wire.addresses import MailAddress, fold
@@ -69,14 +71,14 @@ def compose_notification(
     }
     body = DEFAULT_BODY if notification.body is None else notification.body
     content = [
-        *(fields.format_field(field, value) for field, value in header.items() if value),
+        *(format_field(field, value) for field, value in header.items() if value),
         fields.format_subject(_choose_subject(notification, incoming)),
         *(
             line + b"\r\n"
             for field, value in notification.fields
-            for line in encode_field(field, fields.remove_controls(value))
+            for line in encode_field(field, remove_controls(value))
         ),
-        fields.format_text_part("text/plain; charset=utf-8", body.encode(errors="replace")),
+        format_text_part("text/plain; charset=utf-8", body.encode(errors="replace")),
     ]
     # A notification about a bounce has the null sender, so that it cannot bounce in turn.
     sender = sender if incoming.sender else ""
@@ -85,7 +87,7 @@ def compose_notification(
 
 def _choose_author(notification: Notification, owner: str) -> tuple[str, str]:
     """Return the display name and the address for the From field."""
-    mailboxes, _ = parse_addresses(fields.remove_controls(notification.author or ""))
+    mailboxes, _ = parse_addresses(remove_controls(notification.author or ""))
     for name, local_part, domain in mailboxes:
         if domain:
             return name, to_smtp_address(f"{local_part}@{domain}", ":from address")

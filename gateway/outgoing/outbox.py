@@ -13,7 +13,6 @@ from mailraft.accounts.retry import write_once
 from mailraft.client import AsyncClient, DocumentChange, NewMessage
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.common.trace_fields import format_trace_fields
-from mailraft.gateway.outgoing.fields import format_field, remove_controls
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.sender_check import SenderCheck
 from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
@@ -26,6 +25,7 @@ from mailraft.gateway.queue.handler import (
     TemporaryError,
 )
 from mailraft.gateway.queue.service import PreparedEntry, WorkQueue
+from mailraft.mime.compose.header import format_field, remove_controls
 from mailraft.mime.encoded_words import encode_words
 from mailraft.wire import feature_levels
 from mailraft.wire.addresses import MailAddress

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mailraft.gateway.outgoing.fields import find_message_id, format_field
+from mailraft.gateway.outgoing.fields import find_message_id
 from mailraft.gateway.outgoing.identity import DIGEST_FIELD, needs_digest_field
 from mailraft.gateway.outgoing.mail import (
     IncomingMail,
@@ -13,6 +13,7 @@ from mailraft.gateway.outgoing.mail import (
     OutgoingPolicy,
     to_smtp_address,
 )
+from mailraft.mime.compose.header import format_field
 from mailraft.mime.raw_fields import locate_fields
 from mailraft.sieve.actions import Redirect
 from mailraft.wire.addresses import fold

@@ -10,6 +10,7 @@ from mailraft.gateway.outgoing.mail import (
     OutgoingPolicy,
     to_smtp_address,
 )
+from mailraft.mime.compose.header import format_field
 from mailraft.sieve.actions import Reject
 
 
@@ -30,7 +31,7 @@ def compose_rejection(
     subject = fields.decode_text(incoming.get_first_value("subject"))
     content = [
         reports.format_author(policy, user),
-        fields.format_field("To", fields.format_mailbox("", recipient)),
+        format_field("To", fields.format_mailbox("", recipient)),
         fields.format_subject(f"Rejected: {subject}" if subject else "Rejected message"),
         fields.format_reply_fields(incoming, message_id, "rejected"),
         reports.format_report(
@@ -42,10 +43,10 @@ def compose_rejection(
 
 def _format_disposition(incoming: IncomingMail, policy: OutgoingPolicy, user: str) -> bytes:
     report = [
-        fields.format_field("Reporting-UA", f"{policy.hostname}; mailraft"),
+        format_field("Reporting-UA", f"{policy.hostname}; mailraft"),
         reports.format_recipient("Final-Recipient", user),
     ]
     if message_id := fields.find_message_id(incoming):
-        report.append(fields.format_field("Original-Message-ID", message_id))
+        report.append(format_field("Original-Message-ID", message_id))
     disposition = "automatic-action/MDN-sent-automatically; deleted"
-    return b"".join([*report, fields.format_field("Disposition", disposition)])
+    return b"".join([*report, format_field("Disposition", disposition)])

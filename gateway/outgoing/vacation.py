@@ -23,6 +23,8 @@ from mailraft.gateway.outgoing.mail import (
     to_smtp_address,
 )
 from mailraft.mime.addresses import parse_addresses
+from mailraft.mime.compose.body import format_text_part, normalize_lines
+from mailraft.mime.compose.header import format_field, remove_controls
 from mailraft.mime.fields import decode_value
 from mailraft.mime.raw_fields import find_empty_line, locate_fields
 from mailraft.sieve.actions import Vacation
@@ -63,8 +65,8 @@ def compose_vacation(
     recipient = to_smtp_address(incoming.sender, "envelope sender")
     message_id = incoming.derive_message_id(policy, "vacation")
     content = [
-        fields.format_field("From", _format_author(action, addressed or incoming.user_address)),
-        fields.format_field("To", _format_addressee(incoming, policy, recipient)),
+        format_field("From", _format_author(action, addressed or incoming.user_address)),
+        format_field("To", _format_addressee(incoming, policy, recipient)),
         fields.format_subject(_choose_subject(action, incoming)),
         fields.format_reply_fields(incoming, message_id, "vacation"),
         _format_body(action),
@@ -148,7 +150,7 @@ def _format_addressee(incoming: IncomingMail, policy: OutgoingPolicy, recipient:
 
 def _format_author(action: Vacation, default: str) -> str:
     # RFC 5230 section 4.3 suggests to ignore a :from argument that is not valid.
-    for name, address in _parse_mailboxes([fields.remove_controls(action.sender or "")]):
+    for name, address in _parse_mailboxes([remove_controls(action.sender or "")]):
         with suppress(NotSentError):
             return fields.format_mailbox(name, to_smtp_address(address, ":from address"))
     return fields.format_mailbox("", to_smtp_address(default, "address of the user"))
@@ -165,7 +167,7 @@ def _format_body(action: Vacation) -> bytes:
     """Return the content fields and the body of the reply."""
     reason = action.reason.encode(errors="replace")
     if action.is_mime:
-        entity = fields.normalize_lines(reason)
+        entity = normalize_lines(reason)
         body_start = find_empty_line(entity, 0, len(entity))
         header = entity[: body_start or 0]
         located = list(locate_fields(header))
@@ -176,4 +178,4 @@ def _format_body(action: Vacation) -> bytes:
                 header[start:end] for name, start, end in located if name.startswith(b"content-")
             )
             return b"".join(content_fields) + b"\r\n" + entity[body_start:]
-    return fields.format_text_part("text/plain; charset=utf-8", reason)
+    return format_text_part("text/plain; charset=utf-8", reason)

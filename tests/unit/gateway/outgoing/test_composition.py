@@ -12,12 +12,12 @@ from itertools import pairwise
 
 import pytest
 
-from mailraft.gateway.outgoing.fields import format_field
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError, OutgoingMail, OutgoingPolicy
 from mailraft.gateway.outgoing.redirect import compose_redirect
 from mailraft.gateway.outgoing.rejection import compose_rejection
 from mailraft.gateway.outgoing.smtp import DataEncoder
 from mailraft.gateway.outgoing.vacation import compose_vacation, derive_reply_key
+from mailraft.mime.compose.header import format_field
 from mailraft.sieve.actions import Redirect, Reject, Vacation
 
 POLICY = OutgoingPolicy("mx1.example.org")

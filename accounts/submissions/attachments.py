@@ -1,0 +1,158 @@
+"""Checks the attachments of a message that is being composed, and reads the stored ones."""
+
+from __future__ import annotations
+
+import mimetypes
+import re
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from functools import cache
+from typing import Final
+
+from mailraft.client import AsyncClient
+from mailraft.mime.compose.body import AttachedFile
+from mailraft.mime.compose.header import MESSAGE_ID, ComposeError, check_line
+from mailraft.mime.fields import parse_parameters, split_value
+from mailraft.v1.compose_pb2 import Attachment
+from mailraft.v1.display_pb2 import DisplayPart
+from mailraft.v1.error_pb2 import MessageTooLarge
+from mailraft.wire import errors, limits
+
+ATTACHMENTS_MAX: Final = 500
+_VALUE_MAX_CHARS: Final = 255
+_DEFAULT_TYPE: Final = "application/octet-stream"
+_TOKEN = r"[a-z0-9][a-z0-9!#$&^_.+-]{0,126}"  # noqa: S105 (This is the syntax of RFC 6838.)
+_MEDIA_TYPE = re.compile(rf"(?!multipart/){_TOKEN}/{_TOKEN}")
+_OFFICE: Final = "application/vnd.openxmlformats-officedocument"
+# Python's own table lacks these common types.
+_FURTHER_TYPES: Final = {
+    ".docx": f"{_OFFICE}.wordprocessingml.document",
+    ".ics": "text/calendar",
+    ".pptx": f"{_OFFICE}.presentationml.presentation",
+    ".webp": "image/webp",
+    ".xlsx": f"{_OFFICE}.spreadsheetml.sheet",
+}
+
+
+def check_size(size_bytes: int) -> None:
+    """Raise MessageTooLargeError if a message of this size cannot be stored."""
+    if size_bytes > limits.UPLOAD_MAX_BYTES:
+        raise errors.MessageTooLargeError(
+            f"the message would exceed {limits.UPLOAD_MAX_BYTES} bytes; encoding makes "
+            "attachments 37% larger",
+            detail=MessageTooLarge(size_bytes=size_bytes, max_bytes=limits.UPLOAD_MAX_BYTES),
+        )
+
+
+async def load_attachments(
+    mail: AsyncClient, account_id: str, attachments: Sequence[Attachment]
+) -> list[AttachedFile]:
+    """Return the files that a caller attaches. Raises ComposeError for an invalid one."""
+    if len(attachments) > ATTACHMENTS_MAX:
+        raise ComposeError("attachments", f"must have at most {ATTACHMENTS_MAX} entries")
+    files: list[AttachedFile] = []
+    for index, attachment in enumerate(attachments):
+        field = f"attachments[{index}]"
+        for name in ("name", "media_type", "content_id"):
+            check_line(f"{field}.{name}", getattr(attachment, name), _VALUE_MAX_CHARS)
+        file = await _load(mail, account_id, field, attachment, files)
+        files.append(_describe(field, attachment, file))
+        check_size(_count_bytes(files))
+    return files
+
+
+async def _load(
+    mail: AsyncClient,
+    account_id: str,
+    field: str,
+    attachment: Attachment,
+    earlier: Sequence[AttachedFile],
+) -> AttachedFile:
+    if attachment.HasField("data"):
+        return AttachedFile(attachment.data, "")
+    if attachment.blob_id:
+        chunks = mail.download(account_id, "", blob_id=attachment.blob_id)
+        return AttachedFile(await collect_chunks(chunks, earlier), "")
+    if not attachment.HasField("part"):
+        raise ComposeError(field, "must have data, a blob_id or a part")
+    message_id = attachment.part.message_id
+    shown = await mail.get_display_message(account_id, message_id, max_text_bytes=1)
+    parts = {
+        each.part_id: each for each in (*shown.attachments, *shown.text_body, *shown.html_body)
+    }
+    # The parts within an attached message are not listed, but can be downloaded.
+    part = parts.get(attachment.part.part_id) or DisplayPart(part_id=attachment.part.part_id)
+    return await load_part(mail, account_id, message_id, part, earlier)
+
+
+async def load_part(
+    mail: AsyncClient,
+    account_id: str,
+    message_id: str,
+    part: DisplayPart,
+    earlier: Sequence[AttachedFile],
+) -> AttachedFile:
+    """Return a part of a stored message as a file, without the values that are malformed."""
+    data = await collect_chunks(mail.download_part(account_id, message_id, part.part_id), earlier)
+    has_valid_id = MESSAGE_ID.fullmatch(part.content_id)
+    return AttachedFile(
+        data,
+        part.media_type if _MEDIA_TYPE.fullmatch(part.media_type) else _DEFAULT_TYPE,
+        {"charset": part.charset[:_VALUE_MAX_CHARS]} if part.charset else {},
+        part.name[-_VALUE_MAX_CHARS:],
+        part.content_id[:_VALUE_MAX_CHARS] if has_valid_id else "",
+    )
+
+
+async def collect_chunks(
+    chunks: AsyncGenerator[bytes, None], earlier: Sequence[AttachedFile]
+) -> bytes:
+    """Read a download, but stop as soon as it does not fit beside the earlier files."""
+    size_bytes = _count_bytes(earlier)
+    collected = []
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            size_bytes += len(chunk)
+            check_size(size_bytes)
+            collected.append(chunk)
+    return b"".join(collected)
+
+
+def _count_bytes(files: Sequence[AttachedFile]) -> int:
+    return sum(len(each.data) for each in files)
+
+
+def _describe(field: str, attachment: Attachment, file: AttachedFile) -> AttachedFile:
+    """Give a file the name, the type and the content ID that the caller has chosen."""
+    content_id = attachment.content_id.removeprefix("<").removesuffix(">")
+    if content_id and not MESSAGE_ID.fullmatch(content_id):
+        raise ComposeError(f"{field}.content_id", "must be printable ASCII without spaces")
+    file = replace(file, name=attachment.name or file.name, content_id=content_id)
+    if file.media_type and not attachment.media_type:
+        return file
+    _, dot, extension = file.name.lower().rpartition(".")
+    guessed_type = _load_types().get(dot + extension, _DEFAULT_TYPE)
+    media_type, rest = split_value(attachment.media_type or guessed_type)
+    parameters = parse_parameters(rest)
+    has_valid_names = all(re.fullmatch(_TOKEN, each) for each in parameters)
+    if not _MEDIA_TYPE.fullmatch(media_type) or not has_valid_names:
+        problem = 'must be a type such as "application/pdf", and not a multipart'
+        raise ComposeError(f"{field}.media_type", problem)
+    if media_type.startswith("text/") and _is_utf8(file.data):
+        parameters.setdefault("charset", "utf-8")
+    return replace(file, media_type=media_type, parameters=parameters)
+
+
+@cache
+def _load_types() -> dict[str, str]:
+    # A new instance ignores the host's mime.types, which can differ between gateways.
+    return mimetypes.MimeTypes().types_map[True] | _FURTHER_TYPES
+
+
+def _is_utf8(data: bytes) -> bool:
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True

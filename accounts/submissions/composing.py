@@ -1,0 +1,172 @@
+"""Turns the fields of a message into its bytes.
+
+Equal input gives equal bytes, so that a retry is recognized. The sender is not checked here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import Collection, Sequence, Sized
+from dataclasses import dataclass
+from typing import Final
+
+from mailraft.accounts.submissions import originals
+from mailraft.accounts.submissions.attachments import check_size, load_attachments
+from mailraft.client import AsyncClient
+from mailraft.mime.compose import header
+from mailraft.mime.compose.body import AttachedFile, format_body
+from mailraft.mime.compose.header import ComposeError, NamedAddress
+from mailraft.mime.compose.submitted import parse_address_list
+from mailraft.v1.compose_pb2 import EmailAddress, HeaderField, MessageFields
+from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, ascii_domain
+
+ADDRESSES_MAX: Final = 1_000
+ADDRESS_MAX_BYTES: Final = 254
+HEADERS_MAX: Final = 100
+_VALUE_MAX_CHARS: Final = 8_000
+_ADDRESS_FIELDS: Final = {"reply_to": "Reply-To", "to": "To", "cc": "Cc", "bcc": "Bcc"}
+_FIELD_NAME = re.compile(r"[!-9;-~]{1,76}")
+_RESERVED_NAME = re.compile(
+    r"from|sender|to|cc|bcc|reply-to|subject|date|message-id|mime-version|return-path|received"
+    r"|delivered-to|resent-.*|content-(?!language$).*"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Authorship:
+    """The values of a message that do not come from its fields.
+
+    `address` is the default of From. A reply to all leaves out `own_addresses`.
+    """
+
+    address: str
+    own_addresses: Collection[str]
+    request_id: bytes
+    time_s: float
+
+
+def reads_stored_mail(fields: MessageFields) -> bool:
+    """Return whether composing can copy stored mail, as even a blob ID can name a message."""
+    sources = {each.WhichOneof("source") for each in fields.attachments}
+    return fields.HasField("original") or not sources.isdisjoint(("part", "blob_id"))
+
+
+def make_message_id(account_id: str, request_id: bytes, address: str) -> str:
+    """Return a Message-ID in angle brackets, which reveals neither the account nor the request."""
+    digest = hashlib.sha256(request_id + account_id.encode()).hexdigest()
+    domain = ascii_domain(MailAddress.parse(address).domain) or "localhost"
+    return f"<{digest[:32]}@{domain}>"
+
+
+async def compose(
+    mail: AsyncClient, account_id: str, fields: MessageFields, authorship: Authorship
+) -> bytes:
+    """Return a message with its Bcc field, reading what the fields refer to through `mail`.
+
+    Raises BadFieldError, MessageTooLargeError, or the error of a read.
+    """
+    try:
+        return await _compose(mail, account_id, fields, authorship)
+    except ComposeError as error:
+        raise errors.BadFieldError(fields={f"fields.{error.field}": error.problem}) from None
+
+
+async def _compose(
+    mail: AsyncClient, account_id: str, fields: MessageFields, authorship: Authorship
+) -> bytes:
+    _check_limits(fields)
+    email = fields.from_address.email or authorship.address
+    author = _parse_address(
+        "from_address", EmailAddress(name=fields.from_address.name, email=email)
+    )
+    files = await load_attachments(mail, account_id, fields.attachments)
+    outline = await asyncio.to_thread(_build_outline, fields, files)
+    if fields.HasField("reply"):
+        own_addresses = [author.address, authorship.address, *authorship.own_addresses]
+        await originals.add_reply(mail, account_id, fields.reply, outline, own_addresses)
+    elif fields.HasField("forward"):
+        await originals.add_forward(mail, account_id, fields.forward, outline)
+    message_id = make_message_id(account_id, authorship.request_id, author.address)
+    first_fields = [
+        header.format_field("Date", header.format_date(authorship.time_s)),
+        header.format_field("Message-ID", message_id),
+        header.format_field("From", header.format_address(author)),
+    ]
+    raw = await asyncio.to_thread(_format_message, first_fields, outline)
+    check_size(len(raw))
+    return raw
+
+
+def _check_limits(fields: MessageFields) -> None:
+    for name in _ADDRESS_FIELDS:
+        _check_count(name, getattr(fields, name), ADDRESSES_MAX)
+    _check_count("headers", fields.headers, HEADERS_MAX)
+    header.check_line("subject", fields.subject, originals.SUBJECT_MAX_CHARS)
+
+
+def _check_count(field: str, values: Sized, count_max: int) -> None:
+    if len(values) > count_max:
+        raise ComposeError(field, f"must have at most {count_max} entries")
+
+
+def _build_outline(fields: MessageFields, files: list[AttachedFile]) -> originals.MessageOutline:
+    outline = originals.MessageOutline(fields.subject, fields.text, fields.html, files)
+    check_size(len(outline.text) + len(outline.html))
+    for name, text in (("text", outline.text), ("html", outline.html)):
+        if "\0" in text:
+            raise ComposeError(name, "must not contain NUL; send binary data as an attachment")
+    for name, field_name in _ADDRESS_FIELDS.items():
+        outline.addresses[field_name] = [
+            _parse_address(f"{name}[{index}]", each)
+            for index, each in enumerate(getattr(fields, name))
+        ]
+    for index, each in enumerate(fields.headers):
+        _check_header(f"headers[{index}]", each, has_original=fields.HasField("original"))
+        outline.other_fields.append(header.format_text_field(each.name, each.value))
+    return outline
+
+
+def _parse_address(field: str, given: EmailAddress) -> NamedAddress:
+    email_field = f"{field}.email"
+    header.check_line(email_field, given.email, header.LINE_MAX_BYTES)
+    parsed = parse_address_list(email_field, given.email)
+    if len(parsed) != 1:
+        raise ComposeError(email_field, f"must be one address, but is {given.email[:100]!r}")
+    name = given.name or parsed[0].name
+    header.check_line(f"{field}.name", name, originals.NAME_MAX_CHARS)
+    try:
+        address = MailAddress.parse(parsed[0].address).with_ascii_domain().to_quoted()
+    except ValueError as error:
+        raise ComposeError(email_field, f"is not an address: {error}") from None
+    if len(address.encode()) > ADDRESS_MAX_BYTES:
+        raise ComposeError(email_field, f"must have at most {ADDRESS_MAX_BYTES} bytes")
+    return NamedAddress(name, address)
+
+
+def _check_header(field: str, given: HeaderField, *, has_original: bool) -> None:
+    if not _FIELD_NAME.fullmatch(given.name):
+        problem = "must have 1 to 76 printable ASCII characters, without a colon or a space"
+        raise ComposeError(f"{field}.name", problem)
+    name = given.name.lower()
+    links_thread = has_original and name in ("in-reply-to", "references")
+    if links_thread or _RESERVED_NAME.fullmatch(name):
+        problem = f"must not be {given.name}, which the server writes; send raw bytes to set it"
+        raise ComposeError(f"{field}.name", problem)
+    header.check_line(f"{field}.value", given.value, _VALUE_MAX_CHARS)
+
+
+def _format_message(first_fields: Sequence[bytes], outline: originals.MessageOutline) -> bytes:
+    pieces = list(first_fields)
+    for name, addresses in outline.addresses.items():
+        if addresses:
+            value = ", ".join(map(header.format_address, addresses))
+            pieces.append(header.format_field(name, value))
+    if outline.subject.strip():
+        pieces.append(header.format_text_field("Subject", outline.subject))
+    pieces += outline.other_fields
+    pieces.append(header.format_field("MIME-Version", "1.0"))
+    pieces.append(format_body(outline.text, outline.html, outline.files))
+    return b"".join(pieces)
