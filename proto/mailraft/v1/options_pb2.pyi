@@ -177,12 +177,67 @@ class MethodPolicy(_message.Message):
     or who receives its mail.
     """
 
+    class _Permission:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PermissionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[MethodPolicy._Permission.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        PERMISSION_UNSPECIFIED: MethodPolicy._Permission.ValueType  # 0
+        """Invalid in a list of permissions."""
+        PERMISSION_ANY: MethodPolicy._Permission.ValueType  # 1
+        """Every certificate has this permission. It is for RPCs that reveal no mail,
+        and for those whose items are authorized separately.
+        """
+        PERMISSION_READ: MethodPolicy._Permission.ValueType  # 2
+        """Read, search and watch mail."""
+        PERMISSION_MODIFY: MethodPolicy._Permission.ValueType  # 3
+        """Flag, move, append and expunge messages, and change mailboxes."""
+        PERMISSION_DELIVER: MethodPolicy._Permission.ValueType  # 4
+        """Deliver new mail to accounts."""
+        PERMISSION_SEND: MethodPolicy._Permission.ValueType  # 5
+        """Send mail. If this is the only permission of an RPC, the caller's
+        certificate must grant it explicitly, whatever its role.
+        """
+        PERMISSION_LOGIN: MethodPolicy._Permission.ValueType  # 6
+        """Log users in, and resolve their names."""
+        PERMISSION_PROVISION: MethodPolicy._Permission.ValueType  # 7
+        """Manage accounts, passwords, aliases and rights."""
+
+    class Permission(_Permission, metaclass=_PermissionEnumTypeWrapper):
+        """A kind of work to which the certificate of a service can be limited
+        (`mailraft certs issue --permissions`). No permission includes another.
+        """
+
+    PERMISSION_UNSPECIFIED: MethodPolicy.Permission.ValueType  # 0
+    """Invalid in a list of permissions."""
+    PERMISSION_ANY: MethodPolicy.Permission.ValueType  # 1
+    """Every certificate has this permission. It is for RPCs that reveal no mail,
+    and for those whose items are authorized separately.
+    """
+    PERMISSION_READ: MethodPolicy.Permission.ValueType  # 2
+    """Read, search and watch mail."""
+    PERMISSION_MODIFY: MethodPolicy.Permission.ValueType  # 3
+    """Flag, move, append and expunge messages, and change mailboxes."""
+    PERMISSION_DELIVER: MethodPolicy.Permission.ValueType  # 4
+    """Deliver new mail to accounts."""
+    PERMISSION_SEND: MethodPolicy.Permission.ValueType  # 5
+    """Send mail. If this is the only permission of an RPC, the caller's
+    certificate must grant it explicitly, whatever its role.
+    """
+    PERMISSION_LOGIN: MethodPolicy.Permission.ValueType  # 6
+    """Log users in, and resolve their names."""
+    PERMISSION_PROVISION: MethodPolicy.Permission.ValueType  # 7
+    """Manage accounts, passwords, aliases and rights."""
+
     ROUTE_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
     AUDIT_FIELD_NUMBER: _builtins.int
     LONG_RUNNING_FIELD_NUMBER: _builtins.int
     MUTATION_FIELD_NUMBER: _builtins.int
     ACCOUNT_INDEPENDENT_FIELD_NUMBER: _builtins.int
+    PERMISSIONS_FIELD_NUMBER: _builtins.int
+    APPLIES_SCOPE_FIELD_NUMBER: _builtins.int
     route: Global___MethodPolicy.Route.ValueType
     """Where a call is sent. Required."""
     audit: Global___MethodPolicy.Audit.ValueType
@@ -199,12 +254,22 @@ class MethodPolicy(_message.Message):
     account_independent: _builtins.bool
     """True if the response reveals nothing about any account. A certificate that is
     limited to certain accounts may call an RPC whose request has no `account_id`
-    only if this is set.
+    only if this or `applies_scope` is set.
+    """
+    applies_scope: _builtins.bool
+    """True if the request has no `account_id`, and the server confines the call to
+    the domains and accounts of the caller's certificate.
     """
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[Global___MethodPolicy.Role.ValueType]:
         """The roles that may call the RPC. At least one is required. All other roles
         are denied.
+        """
+
+    @_builtins.property
+    def permissions(self) -> _containers.RepeatedScalarFieldContainer[Global___MethodPolicy.Permission.ValueType]:
+        """A certificate that is limited to permissions needs one of these. If there is
+        none, the RPC is closed to such certificates.
         """
 
     def __init__(
@@ -216,10 +281,12 @@ class MethodPolicy(_message.Message):
         long_running: _builtins.bool = ...,
         mutation: _builtins.bool | None = ...,
         account_independent: _builtins.bool = ...,
+        permissions: _abc.Iterable[Global___MethodPolicy.Permission.ValueType] | None = ...,
+        applies_scope: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_mutation", b"_mutation", "mutation", b"mutation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mutation", b"_mutation", "account_independent", b"account_independent", "audit", b"audit", "long_running", b"long_running", "mutation", b"mutation", "roles", b"roles", "route", b"route"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mutation", b"_mutation", "account_independent", b"account_independent", "applies_scope", b"applies_scope", "audit", b"audit", "long_running", b"long_running", "mutation", b"mutation", "permissions", b"permissions", "roles", b"roles", "route", b"route"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__mutation: _TypeAlias = _typing.Literal["mutation"]  # noqa: Y015
     _WhichOneofArgType__mutation: _TypeAlias = _typing.Literal["_mutation", b"_mutation"]  # noqa: Y015

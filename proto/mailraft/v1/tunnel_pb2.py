@@ -26,7 +26,7 @@ from google.rpc import status_pb2 as google_dot_rpc_dot_status__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/tunnel.proto\x12\x0bmailraft.v1\x1a\x17google/rpc/status.proto\x1a\x19mailraft/v1/options.proto\"j\n\rTunnelRequest\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\x12\x13\n\x0btraceparent\x18\x05 \x01(\t\"\x89\x01\n\x0eTunnelResponse\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x04\x12\x12\n\x08response\x18\x02 \x01(\x0cH\x00\x12#\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x10\n\x06opened\x18\x04 \x01(\x08H\x00\x12\x10\n\x06\x63losed\x18\x05 \x01(\x08H\x00\x42\t\n\x07outcome2f\n\rTunnelService\x12U\n\x06Tunnel\x12\x1a.mailraft.v1.TunnelRequest\x1a\x1b.mailraft.v1.TunnelResponse\"\x0e\xaa\xaa\xd2\x1b\t\x08\x0b\x12\x05\x02\x03\x04\x05\x08(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/tunnel.proto\x12\x0bmailraft.v1\x1a\x17google/rpc/status.proto\x1a\x19mailraft/v1/options.proto\"j\n\rTunnelRequest\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\r\x12\x13\n\x0btraceparent\x18\x05 \x01(\t\"\x89\x01\n\x0eTunnelResponse\x12\x0f\n\x07\x63\x61ll_id\x18\x01 \x01(\x04\x12\x12\n\x08response\x18\x02 \x01(\x0cH\x00\x12#\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x10\n\x06opened\x18\x04 \x01(\x08H\x00\x12\x10\n\x06\x63losed\x18\x05 \x01(\x08H\x00\x42\t\n\x07outcome2i\n\rTunnelService\x12X\n\x06Tunnel\x12\x1a.mailraft.v1.TunnelRequest\x1a\x1b.mailraft.v1.TunnelResponse\"\x11\xaa\xaa\xd2\x1b\x0c\x08\x0b\x12\x05\x02\x03\x04\x05\x08:\x01\x01(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,11 +34,11 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.tunnel_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_TUNNELSERVICE'].methods_by_name['Tunnel']._loaded_options = None
-  _globals['_TUNNELSERVICE'].methods_by_name['Tunnel']._serialized_options = b'\252\252\322\033\t\010\013\022\005\002\003\004\005\010'
+  _globals['_TUNNELSERVICE'].methods_by_name['Tunnel']._serialized_options = b'\252\252\322\033\014\010\013\022\005\002\003\004\005\010:\001\001'
   _globals['_TUNNELREQUEST']._serialized_start=93
   _globals['_TUNNELREQUEST']._serialized_end=199
   _globals['_TUNNELRESPONSE']._serialized_start=202
   _globals['_TUNNELRESPONSE']._serialized_end=339
   _globals['_TUNNELSERVICE']._serialized_start=341
-  _globals['_TUNNELSERVICE']._serialized_end=443
+  _globals['_TUNNELSERVICE']._serialized_end=446
 # @@protoc_insertion_point(module_scope)
