@@ -354,6 +354,13 @@ class CommitUnknownError(UnavailableError):
     detail_type = error_pb2.CommitUnknown
 
 
+class GatewayUnavailableError(UnavailableError):
+    """No gateway with the setting grpc_address is running or reachable."""
+
+    reason = error_pb2.ERROR_REASON_GATEWAY_UNAVAILABLE
+    retry_after_default_ms = 500
+
+
 class AbortedError(MailraftError):
     """A precondition of the request no longer holds; read the current state before retrying."""
 

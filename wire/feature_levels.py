@@ -108,6 +108,8 @@ CLOCK_JUMPS = 6
 DOMAINS = 6
 # An alias can be set or deleted on the condition that it has not changed.
 ALIAS_ETAGS = 6
+# Gateways register their gRPC listeners, and nodes forward the calls of ROUTE_GATEWAY to them.
+GATEWAY_CALLS = 6
 # An account can replace an alias without receiving the mail of the lists that name the alias.
 NEW_OWNERS = 6
 # The members of a disabled team mailbox cannot write to it. Their reads need no level to fail.

@@ -52,6 +52,16 @@ def load_methods(package: str) -> Mapping[str, DeclaredMethod]:
     }
 
 
+@functools.cache
+def load_gateway_methods() -> Mapping[str, DeclaredMethod]:
+    """Return the RPCs that only a gateway serves, by their gRPC paths."""
+    return {
+        path: method
+        for path, method in load_methods(PUBLIC_PACKAGE).items()
+        if method.policy.route == MethodPolicy.ROUTE_GATEWAY
+    }
+
+
 def read_policy(method: MethodDescriptor) -> MethodPolicy:
     """Return the policy of an RPC. Raise ValueError unless it declares a route and valid roles."""
     policy: MethodPolicy = method.GetOptions().Extensions[options_pb2.method_policy]

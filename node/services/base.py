@@ -213,11 +213,14 @@ def bind_service(name: str, *providers: object) -> BoundService:
     """Find the handler of every RPC of the mailraft.v1 service with the given short name.
 
     A provider is a module or an object. The handler of an RPC is the provider's attribute that has
-    the name of the RPC. Raises LookupError unless every RPC has exactly one handler.
+    the name of the RPC. Raises LookupError unless every RPC has exactly one handler, apart from
+    those that a gateway serves.
     """
     descriptor = method_policies.load_services(method_policies.PUBLIC_PACKAGE)[name]
     handlers = {}
     for method in descriptor.methods:
+        if f"/{descriptor.full_name}/{method.name}" in method_policies.load_gateway_methods():
+            continue
         matches = {getattr(each, method.name) for each in providers if hasattr(each, method.name)}
         if len(matches) != 1:
             raise LookupError(

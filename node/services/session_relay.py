@@ -20,11 +20,14 @@ from mailraft.node.services.base import HandlerCall, NodeBackend
 from mailraft.v1 import cluster_pb2, common_pb2
 from mailraft.v1 import session_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits
+from mailraft.wire.server import access
 
 GATEWAYS_MAX: Final = 1_024
 CALLS_PER_GATEWAY_MAX: Final = 64
 # A gateway that has disappeared without unregistering is reported to operators for this long.
 GATEWAY_RETENTION_S: Final = 900.0
+# A gRPC listener is still listed for this long, so that calls wait for a gateway that restarts.
+LISTENER_RETENTION_S: Final = 30.0
 CHECK_INTERVAL_S: Final = 5.0  # A stream checks at this interval that its replica is still here.
 QUERY_ID_BYTES: Final = 16
 QUERY_MAX_BYTES: Final = 8_192
@@ -73,6 +76,20 @@ class SessionRelay:
             if not each.streams:
                 status.disconnected_ms = max(1, int((now_s - each.last_seen_s) * 1000))
         return response
+
+    async def ListGatewayListeners(
+        self, request: pb.ListGatewayListenersRequest, call: HandlerCall
+    ) -> pb.ListGatewayListenersResponse:
+        self._check_available(request, call)
+        now_s = self._node.now_s()
+        addresses = {
+            each.instance.grpc_address
+            for each in self._gateways.values()
+            if each.streams or each.last_seen_s > now_s - LISTENER_RETENTION_S
+        }
+        return pb.ListGatewayListenersResponse(
+            addresses=sorted(addresses - {""}), uptime_ms=int((now_s - self._start_s) * 1000)
+        )
 
     async def GetDeliveryCapabilities(
         self, request: cluster_pb2.GetDeliveryCapabilitiesRequest, call: HandlerCall
@@ -176,6 +193,8 @@ class SessionRelay:
             )
         for domain in instance.domains:
             validate.check_size(domain, "gateway.domains", _NAME_MAX_BYTES, minimum=0)
+        if instance.grpc_address:
+            _check_listener(instance.grpc_address)
         gateway = self._gateways.get(instance.id)
         if gateway is None:
             self._remove_expired()
@@ -215,3 +234,13 @@ class SessionRelay:
             for key, each in self._gateways.items()
             if each.streams or each.last_seen_s >= oldest_s
         }
+
+
+def _check_listener(address: str) -> None:
+    """Refuse a gRPC listener unless the caller may see other callers' passwords, as routers do."""
+    caller = access.get_caller()
+    if caller is not None and caller.role is not access.Role.ROUTER:
+        raise errors.MethodNotAllowedError(
+            f"the role {caller.role} may not register a gRPC listener; this needs the role router"
+        )
+    validate.check_size(address, "gateway.grpc_address", _NAME_MAX_BYTES)

@@ -28,6 +28,7 @@ class Route(enum.Enum):
     WATCH = "a replica of each account that the stream subscribes to"
     MAP = "any server that has the cluster map"
     ANY = "any node, which handles the call or redirects it"
+    GATEWAY = "any gateway with a gRPC listener, to which nodes and routers forward the call"
 
 
 class Duration(enum.Enum):

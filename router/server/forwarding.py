@@ -87,6 +87,8 @@ class Forwarder:
         by_service: dict[str, dict[str, Any]] = {}
         for path in access.FORWARDABLE & METHODS.keys():
             method, name = METHODS[path], _MethodName(path)
+            if method.route is Route.GATEWAY:
+                continue
             local = next(filter(None, (each.service(name) for each in services)))
             remote = make_handler(self._dispatcher, method, stopping)
             wrap = {

@@ -66,6 +66,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The write was proposed, but its outcome is unknown. Retry with the same request_id, which
     returns the outcome and never applies the write twice. Detail: CommitUnknown.
     """
+    ERROR_REASON_GATEWAY_UNAVAILABLE: _ErrorReason.ValueType  # 8
+    """The call needs a gateway with the setting grpc_address, and none is running or reachable."""
     ERROR_REASON_STATE_MISMATCH: _ErrorReason.ValueType  # 20
     """---- ABORTED: do not retry the same request. Read the current state first. --------------------
 
@@ -257,6 +259,8 @@ ERROR_REASON_COMMIT_UNKNOWN: ErrorReason.ValueType  # 7
 """The write was proposed, but its outcome is unknown. Retry with the same request_id, which
 returns the outcome and never applies the write twice. Detail: CommitUnknown.
 """
+ERROR_REASON_GATEWAY_UNAVAILABLE: ErrorReason.ValueType  # 8
+"""The call needs a gateway with the setting grpc_address, and none is running or reachable."""
 ERROR_REASON_STATE_MISMATCH: ErrorReason.ValueType  # 20
 """---- ABORTED: do not retry the same request. Read the current state first. --------------------
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/options.proto\x12\x0bmailraft.v1\x1a google/protobuf/descriptor.proto\"\xdc\x07\n\x0cMethodPolicy\x12.\n\x05route\x18\x01 \x01(\x0e\x32\x1f.mailraft.v1.MethodPolicy.Route\x12-\n\x05roles\x18\x02 \x03(\x0e\x32\x1e.mailraft.v1.MethodPolicy.Role\x12.\n\x05\x61udit\x18\x03 \x01(\x0e\x32\x1f.mailraft.v1.MethodPolicy.Audit\x12\x14\n\x0clong_running\x18\x04 \x01(\x08\x12\x15\n\x08mutation\x18\x05 \x01(\x08H\x00\x88\x01\x01\x12\x1b\n\x13\x61\x63\x63ount_independent\x18\x06 \x01(\x08\x12\x39\n\x0bpermissions\x18\x07 \x03(\x0e\x32$.mailraft.v1.MethodPolicy.Permission\x12\x15\n\rapplies_scope\x18\x08 \x01(\x08\"\xde\x01\n\x05Route\x12\x15\n\x11ROUTE_UNSPECIFIED\x10\x00\x12\x0e\n\nROUTE_READ\x10\x01\x12\x0f\n\x0bROUTE_WRITE\x10\x02\x12\x11\n\rROUTE_DELIVER\x10\x03\x12\x0f\n\x0bROUTE_BATCH\x10\x04\x12\x0f\n\x0bROUTE_SHARD\x10\x05\x12\x15\n\x11ROUTE_EVERY_SHARD\x10\x06\x12\x10\n\x0cROUTE_UPLOAD\x10\x07\x12\x0f\n\x0bROUTE_WATCH\x10\x08\x12\r\n\tROUTE_MAP\x10\t\x12\r\n\tROUTE_ANY\x10\n\x12\x10\n\x0cROUTE_DIRECT\x10\x0b\"\xa4\x01\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\r\n\tROLE_NODE\x10\x01\x12\x0f\n\x0bROLE_ROUTER\x10\x02\x12\x10\n\x0cROLE_SERVICE\x10\x03\x12\x10\n\x0cROLE_GATEWAY\x10\x04\x12\x11\n\rROLE_OPERATOR\x10\x05\x12\x10\n\x0cROLE_AUDITOR\x10\x06\x12\x0f\n\x0bROLE_BACKUP\x10\x07\x12\x0c\n\x08ROLE_WEB\x10\x08\"D\n\x05\x41udit\x12\x15\n\x11\x41UDIT_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x41UDIT_OPERATOR\x10\x01\x12\x10\n\x0c\x41UDIT_ALWAYS\x10\x02\"\xc5\x01\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x12\n\x0ePERMISSION_ANY\x10\x01\x12\x13\n\x0fPERMISSION_READ\x10\x02\x12\x15\n\x11PERMISSION_MODIFY\x10\x03\x12\x16\n\x12PERMISSION_DELIVER\x10\x04\x12\x13\n\x0fPERMISSION_SEND\x10\x05\x12\x14\n\x10PERMISSION_LOGIN\x10\x06\x12\x18\n\x14PERMISSION_PROVISION\x10\x07\x42\x0b\n\t_mutation:S\n\rmethod_policy\x12\x1e.google.protobuf.MethodOptions\x18\xa5\xa5\xba\x03 \x01(\x0b\x32\x19.mailraft.v1.MethodPolicyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/options.proto\x12\x0bmailraft.v1\x1a google/protobuf/descriptor.proto\"\xef\x07\n\x0cMethodPolicy\x12.\n\x05route\x18\x01 \x01(\x0e\x32\x1f.mailraft.v1.MethodPolicy.Route\x12-\n\x05roles\x18\x02 \x03(\x0e\x32\x1e.mailraft.v1.MethodPolicy.Role\x12.\n\x05\x61udit\x18\x03 \x01(\x0e\x32\x1f.mailraft.v1.MethodPolicy.Audit\x12\x14\n\x0clong_running\x18\x04 \x01(\x08\x12\x15\n\x08mutation\x18\x05 \x01(\x08H\x00\x88\x01\x01\x12\x1b\n\x13\x61\x63\x63ount_independent\x18\x06 \x01(\x08\x12\x39\n\x0bpermissions\x18\x07 \x03(\x0e\x32$.mailraft.v1.MethodPolicy.Permission\x12\x15\n\rapplies_scope\x18\x08 \x01(\x08\"\xf1\x01\n\x05Route\x12\x15\n\x11ROUTE_UNSPECIFIED\x10\x00\x12\x0e\n\nROUTE_READ\x10\x01\x12\x0f\n\x0bROUTE_WRITE\x10\x02\x12\x11\n\rROUTE_DELIVER\x10\x03\x12\x0f\n\x0bROUTE_BATCH\x10\x04\x12\x0f\n\x0bROUTE_SHARD\x10\x05\x12\x15\n\x11ROUTE_EVERY_SHARD\x10\x06\x12\x10\n\x0cROUTE_UPLOAD\x10\x07\x12\x0f\n\x0bROUTE_WATCH\x10\x08\x12\r\n\tROUTE_MAP\x10\t\x12\r\n\tROUTE_ANY\x10\n\x12\x10\n\x0cROUTE_DIRECT\x10\x0b\x12\x11\n\rROUTE_GATEWAY\x10\x0c\"\xa4\x01\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\r\n\tROLE_NODE\x10\x01\x12\x0f\n\x0bROLE_ROUTER\x10\x02\x12\x10\n\x0cROLE_SERVICE\x10\x03\x12\x10\n\x0cROLE_GATEWAY\x10\x04\x12\x11\n\rROLE_OPERATOR\x10\x05\x12\x10\n\x0cROLE_AUDITOR\x10\x06\x12\x0f\n\x0bROLE_BACKUP\x10\x07\x12\x0c\n\x08ROLE_WEB\x10\x08\"D\n\x05\x41udit\x12\x15\n\x11\x41UDIT_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x41UDIT_OPERATOR\x10\x01\x12\x10\n\x0c\x41UDIT_ALWAYS\x10\x02\"\xc5\x01\n\nPermission\x12\x1a\n\x16PERMISSION_UNSPECIFIED\x10\x00\x12\x12\n\x0ePERMISSION_ANY\x10\x01\x12\x13\n\x0fPERMISSION_READ\x10\x02\x12\x15\n\x11PERMISSION_MODIFY\x10\x03\x12\x16\n\x12PERMISSION_DELIVER\x10\x04\x12\x13\n\x0fPERMISSION_SEND\x10\x05\x12\x14\n\x10PERMISSION_LOGIN\x10\x06\x12\x18\n\x14PERMISSION_PROVISION\x10\x07\x42\x0b\n\t_mutation:S\n\rmethod_policy\x12\x1e.google.protobuf.MethodOptions\x18\xa5\xa5\xba\x03 \x01(\x0b\x32\x19.mailraft.v1.MethodPolicyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,13 +33,13 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.options_pb2', _
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_METHODPOLICY']._serialized_start=77
-  _globals['_METHODPOLICY']._serialized_end=1065
+  _globals['_METHODPOLICY']._serialized_end=1084
   _globals['_METHODPOLICY_ROUTE']._serialized_start=393
-  _globals['_METHODPOLICY_ROUTE']._serialized_end=615
-  _globals['_METHODPOLICY_ROLE']._serialized_start=618
-  _globals['_METHODPOLICY_ROLE']._serialized_end=782
-  _globals['_METHODPOLICY_AUDIT']._serialized_start=784
-  _globals['_METHODPOLICY_AUDIT']._serialized_end=852
-  _globals['_METHODPOLICY_PERMISSION']._serialized_start=855
-  _globals['_METHODPOLICY_PERMISSION']._serialized_end=1052
+  _globals['_METHODPOLICY_ROUTE']._serialized_end=634
+  _globals['_METHODPOLICY_ROLE']._serialized_start=637
+  _globals['_METHODPOLICY_ROLE']._serialized_end=801
+  _globals['_METHODPOLICY_AUDIT']._serialized_start=803
+  _globals['_METHODPOLICY_AUDIT']._serialized_end=871
+  _globals['_METHODPOLICY_PERMISSION']._serialized_start=874
+  _globals['_METHODPOLICY_PERMISSION']._serialized_end=1071
 # @@protoc_insertion_point(module_scope)

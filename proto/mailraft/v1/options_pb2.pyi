@@ -60,6 +60,11 @@ class MethodPolicy(_message.Message):
         """Any node. The node responds or redirects the caller to another node."""
         ROUTE_DIRECT: MethodPolicy._Route.ValueType  # 11
         """The call is never forwarded. The server that receives it handles it."""
+        ROUTE_GATEWAY: MethodPolicy._Route.ValueType  # 12
+        """Any gateway that has the setting grpc_address. Every node and router forwards
+        the call to one, or fails with GATEWAY_UNAVAILABLE. Only for unary RPCs, which
+        then require feature level 6.
+        """
 
     class Route(_Route, metaclass=_RouteEnumTypeWrapper):
         """The server to which a router or client sends a call."""
@@ -88,6 +93,11 @@ class MethodPolicy(_message.Message):
     """Any node. The node responds or redirects the caller to another node."""
     ROUTE_DIRECT: MethodPolicy.Route.ValueType  # 11
     """The call is never forwarded. The server that receives it handles it."""
+    ROUTE_GATEWAY: MethodPolicy.Route.ValueType  # 12
+    """Any gateway that has the setting grpc_address. Every node and router forwards
+    the call to one, or fails with GATEWAY_UNAVAILABLE. Only for unary RPCs, which
+    then require feature level 6.
+    """
 
     class _Role:
         ValueType = _typing.NewType("ValueType", _builtins.int)

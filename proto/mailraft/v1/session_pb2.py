@@ -26,7 +26,7 @@ from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/session.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"\x8e\x01\n\x0fGatewayInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0b\n\x03pid\x18\x03 \x01(\r\x12\x13\n\x0brestart_key\x18\x04 \x01(\t\x12\x0f\n\x07\x64omains\x18\x05 \x03(\t\x12.\n\x08\x64\x65livery\x18\x06 \x01(\x0b\x32\x1c.mailraft.v1.GatewayDelivery\"N\n\x0fGatewayDelivery\x12\x10\n\x08has_lmtp\x18\x01 \x01(\x08\x12\x16\n\x0ehas_smtp_relay\x18\x02 \x01(\x08\x12\x11\n\ttime_zone\x18\x03 \x01(\t\"h\n\rGatewayStatus\x12-\n\x07gateway\x18\x01 \x01(\x0b\x32\x1c.mailraft.v1.GatewayInstance\x12\x17\n\x0f\x64isconnected_ms\x18\x02 \x01(\x04\x12\x0f\n\x07stopped\x18\x03 \x01(\x08\"\xac\x01\n\rClientSession\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x15\n\rstart_time_ms\x18\x05 \x01(\x03\x12\x1a\n\rpassword_name\x18\x06 \x01(\tH\x00\x88\x01\x01\x12\x13\n\x0bmaster_user\x18\x07 \x01(\tB\x10\n\x0e_password_name\"\x83\x01\n\x0cSessionQuery\x12\n\n\x02id\x18\x01 \x01(\x0c\x12*\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x1a.mailraft.v1.SessionAction\x12\x17\n\x0f\x61\x63\x63ount_pattern\x18\x03 \x01(\t\x12\x10\n\x08networks\x18\x04 \x03(\t\x12\x10\n\x08position\x18\x05 \x01(\x04\"j\n\x12SessionQueryResult\x12,\n\x08sessions\x18\x01 \x03(\x0b\x32\x1a.mailraft.v1.ClientSession\x12\x15\n\rnext_position\x18\x02 \x01(\x04\x12\x0f\n\x07\x66\x61ilure\x18\x03 \x01(\t\"T\n\x13ListGatewaysRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"W\n\x14ListGatewaysResponse\x12,\n\x08gateways\x18\x01 \x03(\x0b\x32\x1a.mailraft.v1.GatewayStatus\x12\x11\n\tuptime_ms\x18\x02 \x01(\x04\"\x92\x01\n\x13QueryGatewayRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\ngateway_id\x18\x03 \x01(\t\x12(\n\x05query\x18\x04 \x01(\x0b\x32\x19.mailraft.v1.SessionQuery\"G\n\x14QueryGatewayResponse\x12/\n\x06result\x18\x01 \x01(\x0b\x32\x1f.mailraft.v1.SessionQueryResult\"\x8a\x01\n\x1aWatchSessionQueriesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12-\n\x07gateway\x18\x03 \x01(\x0b\x32\x1c.mailraft.v1.GatewayInstance\"G\n\x1bWatchSessionQueriesResponse\x12(\n\x05query\x18\x01 \x01(\x0b\x32\x19.mailraft.v1.SessionQuery\"\xb1\x01\n\x19\x41nswerSessionQueryRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\ngateway_id\x18\x03 \x01(\t\x12\x10\n\x08query_id\x18\x04 \x01(\x0c\x12/\n\x06result\x18\x05 \x01(\x0b\x32\x1f.mailraft.v1.SessionQueryResult\"\x1c\n\x1a\x41nswerSessionQueryResponse\"m\n\x18UnregisterGatewayRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\ngateway_id\x18\x03 \x01(\t\"\x1b\n\x19UnregisterGatewayResponse*}\n\rSessionAction\x12\x1e\n\x1aSESSION_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13SESSION_ACTION_LIST\x10\x01\x12\x17\n\x13SESSION_ACTION_KICK\x10\x02\x12\x1a\n\x16SESSION_ACTION_RECHECK\x10\x03\x32\xb8\x04\n\x0eSessionService\x12_\n\x0cListGateways\x12 .mailraft.v1.ListGatewaysRequest\x1a!.mailraft.v1.ListGatewaysResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x05\x12\x01\x05\x12\x61\n\x0cQueryGateway\x12 .mailraft.v1.QueryGatewayRequest\x1a!.mailraft.v1.QueryGatewayResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x05\x12\x01\x05 \x01\x12y\n\x13WatchSessionQueries\x12\'.mailraft.v1.WatchSessionQueriesRequest\x1a(.mailraft.v1.WatchSessionQueriesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x30\x01\x12t\n\x12\x41nswerSessionQuery\x12&.mailraft.v1.AnswerSessionQueryRequest\x1a\'.mailraft.v1.AnswerSessionQueryResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x12q\n\x11UnregisterGateway\x12%.mailraft.v1.UnregisterGatewayRequest\x1a&.mailraft.v1.UnregisterGatewayResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/session.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/options.proto\"\xa4\x01\n\x0fGatewayInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x0b\n\x03pid\x18\x03 \x01(\r\x12\x13\n\x0brestart_key\x18\x04 \x01(\t\x12\x0f\n\x07\x64omains\x18\x05 \x03(\t\x12.\n\x08\x64\x65livery\x18\x06 \x01(\x0b\x32\x1c.mailraft.v1.GatewayDelivery\x12\x14\n\x0cgrpc_address\x18\x07 \x01(\t\"N\n\x0fGatewayDelivery\x12\x10\n\x08has_lmtp\x18\x01 \x01(\x08\x12\x16\n\x0ehas_smtp_relay\x18\x02 \x01(\x08\x12\x11\n\ttime_zone\x18\x03 \x01(\t\"h\n\rGatewayStatus\x12-\n\x07gateway\x18\x01 \x01(\x0b\x32\x1c.mailraft.v1.GatewayInstance\x12\x17\n\x0f\x64isconnected_ms\x18\x02 \x01(\x04\x12\x0f\n\x07stopped\x18\x03 \x01(\x08\"\xac\x01\n\rClientSession\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\naccount_id\x18\x02 \x01(\t\x12\x10\n\x08protocol\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x15\n\rstart_time_ms\x18\x05 \x01(\x03\x12\x1a\n\rpassword_name\x18\x06 \x01(\tH\x00\x88\x01\x01\x12\x13\n\x0bmaster_user\x18\x07 \x01(\tB\x10\n\x0e_password_name\"\x83\x01\n\x0cSessionQuery\x12\n\n\x02id\x18\x01 \x01(\x0c\x12*\n\x06\x61\x63tion\x18\x02 \x01(\x0e\x32\x1a.mailraft.v1.SessionAction\x12\x17\n\x0f\x61\x63\x63ount_pattern\x18\x03 \x01(\t\x12\x10\n\x08networks\x18\x04 \x03(\t\x12\x10\n\x08position\x18\x05 \x01(\x04\"j\n\x12SessionQueryResult\x12,\n\x08sessions\x18\x01 \x03(\x0b\x32\x1a.mailraft.v1.ClientSession\x12\x15\n\rnext_position\x18\x02 \x01(\x04\x12\x0f\n\x07\x66\x61ilure\x18\x03 \x01(\t\"T\n\x13ListGatewaysRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"W\n\x14ListGatewaysResponse\x12,\n\x08gateways\x18\x01 \x03(\x0b\x32\x1a.mailraft.v1.GatewayStatus\x12\x11\n\tuptime_ms\x18\x02 \x01(\x04\"\\\n\x1bListGatewayListenersRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\"D\n\x1cListGatewayListenersResponse\x12\x11\n\taddresses\x18\x01 \x03(\t\x12\x11\n\tuptime_ms\x18\x02 \x01(\x04\"\x92\x01\n\x13QueryGatewayRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\ngateway_id\x18\x03 \x01(\t\x12(\n\x05query\x18\x04 \x01(\x0b\x32\x19.mailraft.v1.SessionQuery\"G\n\x14QueryGatewayResponse\x12/\n\x06result\x18\x01 \x01(\x0b\x32\x1f.mailraft.v1.SessionQueryResult\"\x8a\x01\n\x1aWatchSessionQueriesRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12-\n\x07gateway\x18\x03 \x01(\x0b\x32\x1c.mailraft.v1.GatewayInstance\"G\n\x1bWatchSessionQueriesResponse\x12(\n\x05query\x18\x01 \x01(\x0b\x32\x19.mailraft.v1.SessionQuery\"\xb1\x01\n\x19\x41nswerSessionQueryRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\ngateway_id\x18\x03 \x01(\t\x12\x10\n\x08query_id\x18\x04 \x01(\x0c\x12/\n\x06result\x18\x05 \x01(\x0b\x32\x1f.mailraft.v1.SessionQueryResult\"\x1c\n\x1a\x41nswerSessionQueryResponse\"m\n\x18UnregisterGatewayRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\ngateway_id\x18\x03 \x01(\t\"\x1b\n\x19UnregisterGatewayResponse*}\n\rSessionAction\x12\x1e\n\x1aSESSION_ACTION_UNSPECIFIED\x10\x00\x12\x17\n\x13SESSION_ACTION_LIST\x10\x01\x12\x17\n\x13SESSION_ACTION_KICK\x10\x02\x12\x1a\n\x16SESSION_ACTION_RECHECK\x10\x03\x32\xb3\x05\n\x0eSessionService\x12_\n\x0cListGateways\x12 .mailraft.v1.ListGatewaysRequest\x1a!.mailraft.v1.ListGatewaysResponse\"\n\xaa\xaa\xd2\x1b\x05\x08\x05\x12\x01\x05\x12y\n\x14ListGatewayListeners\x12(.mailraft.v1.ListGatewayListenersRequest\x1a).mailraft.v1.ListGatewayListenersResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x05\x12\x03\x01\x02\x05\x12\x61\n\x0cQueryGateway\x12 .mailraft.v1.QueryGatewayRequest\x1a!.mailraft.v1.QueryGatewayResponse\"\x0c\xaa\xaa\xd2\x1b\x07\x08\x05\x12\x01\x05 \x01\x12y\n\x13WatchSessionQueries\x12\'.mailraft.v1.WatchSessionQueriesRequest\x1a(.mailraft.v1.WatchSessionQueriesResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x30\x01\x12t\n\x12\x41nswerSessionQuery\x12&.mailraft.v1.AnswerSessionQueryRequest\x1a\'.mailraft.v1.AnswerSessionQueryResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x12q\n\x11UnregisterGateway\x12%.mailraft.v1.UnregisterGatewayRequest\x1a&.mailraft.v1.UnregisterGatewayResponse\"\r\xaa\xaa\xd2\x1b\x08\x08\x05\x12\x04\x02\x03\x04\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SESSIONSERVICE'].methods_by_name['ListGateways']._loaded_options = None
   _globals['_SESSIONSERVICE'].methods_by_name['ListGateways']._serialized_options = b'\252\252\322\033\005\010\005\022\001\005'
+  _globals['_SESSIONSERVICE'].methods_by_name['ListGatewayListeners']._loaded_options = None
+  _globals['_SESSIONSERVICE'].methods_by_name['ListGatewayListeners']._serialized_options = b'\252\252\322\033\007\010\005\022\003\001\002\005'
   _globals['_SESSIONSERVICE'].methods_by_name['QueryGateway']._loaded_options = None
   _globals['_SESSIONSERVICE'].methods_by_name['QueryGateway']._serialized_options = b'\252\252\322\033\007\010\005\022\001\005 \001'
   _globals['_SESSIONSERVICE'].methods_by_name['WatchSessionQueries']._loaded_options = None
@@ -43,40 +45,44 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SESSIONSERVICE'].methods_by_name['AnswerSessionQuery']._serialized_options = b'\252\252\322\033\010\010\005\022\004\002\003\004\005'
   _globals['_SESSIONSERVICE'].methods_by_name['UnregisterGateway']._loaded_options = None
   _globals['_SESSIONSERVICE'].methods_by_name['UnregisterGateway']._serialized_options = b'\252\252\322\033\010\010\005\022\004\002\003\004\005'
-  _globals['_SESSIONACTION']._serialized_start=1804
-  _globals['_SESSIONACTION']._serialized_end=1929
+  _globals['_SESSIONACTION']._serialized_start=1990
+  _globals['_SESSIONACTION']._serialized_end=2115
   _globals['_GATEWAYINSTANCE']._serialized_start=96
-  _globals['_GATEWAYINSTANCE']._serialized_end=238
-  _globals['_GATEWAYDELIVERY']._serialized_start=240
-  _globals['_GATEWAYDELIVERY']._serialized_end=318
-  _globals['_GATEWAYSTATUS']._serialized_start=320
-  _globals['_GATEWAYSTATUS']._serialized_end=424
-  _globals['_CLIENTSESSION']._serialized_start=427
-  _globals['_CLIENTSESSION']._serialized_end=599
-  _globals['_SESSIONQUERY']._serialized_start=602
-  _globals['_SESSIONQUERY']._serialized_end=733
-  _globals['_SESSIONQUERYRESULT']._serialized_start=735
-  _globals['_SESSIONQUERYRESULT']._serialized_end=841
-  _globals['_LISTGATEWAYSREQUEST']._serialized_start=843
-  _globals['_LISTGATEWAYSREQUEST']._serialized_end=927
-  _globals['_LISTGATEWAYSRESPONSE']._serialized_start=929
-  _globals['_LISTGATEWAYSRESPONSE']._serialized_end=1016
-  _globals['_QUERYGATEWAYREQUEST']._serialized_start=1019
-  _globals['_QUERYGATEWAYREQUEST']._serialized_end=1165
-  _globals['_QUERYGATEWAYRESPONSE']._serialized_start=1167
-  _globals['_QUERYGATEWAYRESPONSE']._serialized_end=1238
-  _globals['_WATCHSESSIONQUERIESREQUEST']._serialized_start=1241
-  _globals['_WATCHSESSIONQUERIESREQUEST']._serialized_end=1379
-  _globals['_WATCHSESSIONQUERIESRESPONSE']._serialized_start=1381
-  _globals['_WATCHSESSIONQUERIESRESPONSE']._serialized_end=1452
-  _globals['_ANSWERSESSIONQUERYREQUEST']._serialized_start=1455
-  _globals['_ANSWERSESSIONQUERYREQUEST']._serialized_end=1632
-  _globals['_ANSWERSESSIONQUERYRESPONSE']._serialized_start=1634
-  _globals['_ANSWERSESSIONQUERYRESPONSE']._serialized_end=1662
-  _globals['_UNREGISTERGATEWAYREQUEST']._serialized_start=1664
-  _globals['_UNREGISTERGATEWAYREQUEST']._serialized_end=1773
-  _globals['_UNREGISTERGATEWAYRESPONSE']._serialized_start=1775
-  _globals['_UNREGISTERGATEWAYRESPONSE']._serialized_end=1802
-  _globals['_SESSIONSERVICE']._serialized_start=1932
-  _globals['_SESSIONSERVICE']._serialized_end=2500
+  _globals['_GATEWAYINSTANCE']._serialized_end=260
+  _globals['_GATEWAYDELIVERY']._serialized_start=262
+  _globals['_GATEWAYDELIVERY']._serialized_end=340
+  _globals['_GATEWAYSTATUS']._serialized_start=342
+  _globals['_GATEWAYSTATUS']._serialized_end=446
+  _globals['_CLIENTSESSION']._serialized_start=449
+  _globals['_CLIENTSESSION']._serialized_end=621
+  _globals['_SESSIONQUERY']._serialized_start=624
+  _globals['_SESSIONQUERY']._serialized_end=755
+  _globals['_SESSIONQUERYRESULT']._serialized_start=757
+  _globals['_SESSIONQUERYRESULT']._serialized_end=863
+  _globals['_LISTGATEWAYSREQUEST']._serialized_start=865
+  _globals['_LISTGATEWAYSREQUEST']._serialized_end=949
+  _globals['_LISTGATEWAYSRESPONSE']._serialized_start=951
+  _globals['_LISTGATEWAYSRESPONSE']._serialized_end=1038
+  _globals['_LISTGATEWAYLISTENERSREQUEST']._serialized_start=1040
+  _globals['_LISTGATEWAYLISTENERSREQUEST']._serialized_end=1132
+  _globals['_LISTGATEWAYLISTENERSRESPONSE']._serialized_start=1134
+  _globals['_LISTGATEWAYLISTENERSRESPONSE']._serialized_end=1202
+  _globals['_QUERYGATEWAYREQUEST']._serialized_start=1205
+  _globals['_QUERYGATEWAYREQUEST']._serialized_end=1351
+  _globals['_QUERYGATEWAYRESPONSE']._serialized_start=1353
+  _globals['_QUERYGATEWAYRESPONSE']._serialized_end=1424
+  _globals['_WATCHSESSIONQUERIESREQUEST']._serialized_start=1427
+  _globals['_WATCHSESSIONQUERIESREQUEST']._serialized_end=1565
+  _globals['_WATCHSESSIONQUERIESRESPONSE']._serialized_start=1567
+  _globals['_WATCHSESSIONQUERIESRESPONSE']._serialized_end=1638
+  _globals['_ANSWERSESSIONQUERYREQUEST']._serialized_start=1641
+  _globals['_ANSWERSESSIONQUERYREQUEST']._serialized_end=1818
+  _globals['_ANSWERSESSIONQUERYRESPONSE']._serialized_start=1820
+  _globals['_ANSWERSESSIONQUERYRESPONSE']._serialized_end=1848
+  _globals['_UNREGISTERGATEWAYREQUEST']._serialized_start=1850
+  _globals['_UNREGISTERGATEWAYREQUEST']._serialized_end=1959
+  _globals['_UNREGISTERGATEWAYRESPONSE']._serialized_start=1961
+  _globals['_UNREGISTERGATEWAYRESPONSE']._serialized_end=1988
+  _globals['_SESSIONSERVICE']._serialized_start=2118
+  _globals['_SESSIONSERVICE']._serialized_end=2809
 # @@protoc_insertion_point(module_scope)

@@ -68,6 +68,7 @@ class GatewayInstance(_message.Message):
     RESTART_KEY_FIELD_NUMBER: _builtins.int
     DOMAINS_FIELD_NUMBER: _builtins.int
     DELIVERY_FIELD_NUMBER: _builtins.int
+    GRPC_ADDRESS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """A random value that the process chooses when it starts."""
     host: _builtins.str
@@ -76,6 +77,10 @@ class GatewayInstance(_message.Message):
     restart_key: _builtins.str
     """An opaque value that a restart does not change, such as a hash of the listening addresses. A
     new instance replaces one disconnected instance with the same host and the same key.
+    """
+    grpc_address: _builtins.str
+    """The HOST:PORT at which nodes and routers reach the gateway's gRPC listener, if it has one. The
+    forwarded calls contain passwords, so any role but router is refused with METHOD_NOT_ALLOWED.
     """
     @_builtins.property
     def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -96,10 +101,11 @@ class GatewayInstance(_message.Message):
         restart_key: _builtins.str = ...,
         domains: _abc.Iterable[_builtins.str] | None = ...,
         delivery: Global___GatewayDelivery | None = ...,
+        grpc_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery", "domains", b"domains", "host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery", "domains", b"domains", "grpc_address", b"grpc_address", "host", b"host", "id", b"id", "pid", b"pid", "restart_key", b"restart_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -327,6 +333,55 @@ class ListGatewaysResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListGatewaysResponse: _TypeAlias = ListGatewaysResponse  # noqa: Y015
+
+@_typing.final
+class ListGatewayListenersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    def __init__(
+        self,
+        *,
+        shard: _builtins.int = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListGatewayListenersRequest: _TypeAlias = ListGatewayListenersRequest  # noqa: Y015
+
+@_typing.final
+class ListGatewayListenersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    UPTIME_MS_FIELD_NUMBER: _builtins.int
+    uptime_ms: _builtins.int
+    """How long the relay has been running. Gateways need a few seconds to find a new relay."""
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The grpc_address of each gateway that has been connected to the relay in the last 30 seconds."""
+
+    def __init__(
+        self,
+        *,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
+        uptime_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "uptime_ms", b"uptime_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListGatewayListenersResponse: _TypeAlias = ListGatewayListenersResponse  # noqa: Y015
 
 @_typing.final
 class QueryGatewayRequest(_message.Message):

@@ -39,6 +39,11 @@ class SessionServiceStub:
                 request_serializer=mailraft_dot_v1_dot_session__pb2.ListGatewaysRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_session__pb2.ListGatewaysResponse.FromString,
                 _registered_method=True)
+        self.ListGatewayListeners = channel.unary_unary(
+                '/mailraft.v1.SessionService/ListGatewayListeners',
+                request_serializer=mailraft_dot_v1_dot_session__pb2.ListGatewayListenersRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_session__pb2.ListGatewayListenersResponse.FromString,
+                _registered_method=True)
         self.QueryGateway = channel.unary_unary(
                 '/mailraft.v1.SessionService/QueryGateway',
                 request_serializer=mailraft_dot_v1_dot_session__pb2.QueryGatewayRequest.SerializeToString,
@@ -66,6 +71,13 @@ class SessionServiceServicer:
 
     def ListGateways(self, request, context):
         """Lists the gateways that have been connected to the relay during the last 15 minutes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListGatewayListeners(self, request, context):
+        """Lists the gRPC listeners to which nodes and routers forward the calls of ROUTE_GATEWAY.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -108,6 +120,11 @@ def add_SessionServiceServicer_to_server(servicer, server):
                     servicer.ListGateways,
                     request_deserializer=mailraft_dot_v1_dot_session__pb2.ListGatewaysRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_session__pb2.ListGatewaysResponse.SerializeToString,
+            ),
+            'ListGatewayListeners': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListGatewayListeners,
+                    request_deserializer=mailraft_dot_v1_dot_session__pb2.ListGatewayListenersRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_session__pb2.ListGatewayListenersResponse.SerializeToString,
             ),
             'QueryGateway': grpc.unary_unary_rpc_method_handler(
                     servicer.QueryGateway,
@@ -157,6 +174,33 @@ class SessionService:
             '/mailraft.v1.SessionService/ListGateways',
             mailraft_dot_v1_dot_session__pb2.ListGatewaysRequest.SerializeToString,
             mailraft_dot_v1_dot_session__pb2.ListGatewaysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListGatewayListeners(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.SessionService/ListGatewayListeners',
+            mailraft_dot_v1_dot_session__pb2.ListGatewayListenersRequest.SerializeToString,
+            mailraft_dot_v1_dot_session__pb2.ListGatewayListenersResponse.FromString,
             options,
             channel_credentials,
             insecure,

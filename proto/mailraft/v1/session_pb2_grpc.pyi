@@ -40,6 +40,8 @@ class SessionServiceStub:
     def __new__(cls, channel: _aio.Channel) -> SessionServiceAsyncStub: ...
     ListGateways: _grpc.UnaryUnaryMultiCallable[_session_pb2.ListGatewaysRequest, _session_pb2.ListGatewaysResponse]
     """Lists the gateways that have been connected to the relay during the last 15 minutes."""
+    ListGatewayListeners: _grpc.UnaryUnaryMultiCallable[_session_pb2.ListGatewayListenersRequest, _session_pb2.ListGatewayListenersResponse]
+    """Lists the gRPC listeners to which nodes and routers forward the calls of ROUTE_GATEWAY."""
     QueryGateway: _grpc.UnaryUnaryMultiCallable[_session_pb2.QueryGatewayRequest, _session_pb2.QueryGatewayResponse]
     """Passes a query to a gateway and waits for the result. Errors: BAD_FIELD if the relay does not
     know the gateway; OVERLOADED if too many queries are waiting for it.
@@ -58,6 +60,8 @@ class SessionServiceAsyncStub(SessionServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListGateways: _aio.UnaryUnaryMultiCallable[_session_pb2.ListGatewaysRequest, _session_pb2.ListGatewaysResponse]  # type: ignore[assignment]
     """Lists the gateways that have been connected to the relay during the last 15 minutes."""
+    ListGatewayListeners: _aio.UnaryUnaryMultiCallable[_session_pb2.ListGatewayListenersRequest, _session_pb2.ListGatewayListenersResponse]  # type: ignore[assignment]
+    """Lists the gRPC listeners to which nodes and routers forward the calls of ROUTE_GATEWAY."""
     QueryGateway: _aio.UnaryUnaryMultiCallable[_session_pb2.QueryGatewayRequest, _session_pb2.QueryGatewayResponse]  # type: ignore[assignment]
     """Passes a query to a gateway and waits for the result. Errors: BAD_FIELD if the relay does not
     know the gateway; OVERLOADED if too many queries are waiting for it.
@@ -79,6 +83,14 @@ class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_session_pb2.ListGatewaysResponse, _abc.Awaitable[_session_pb2.ListGatewaysResponse]]:
         """Lists the gateways that have been connected to the relay during the last 15 minutes."""
+
+    @_abc_1.abstractmethod
+    def ListGatewayListeners(
+        self,
+        request: _session_pb2.ListGatewayListenersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_session_pb2.ListGatewayListenersResponse, _abc.Awaitable[_session_pb2.ListGatewayListenersResponse]]:
+        """Lists the gRPC listeners to which nodes and routers forward the calls of ROUTE_GATEWAY."""
 
     @_abc_1.abstractmethod
     def QueryGateway(

@@ -179,7 +179,7 @@ REFUSING = """
     CreateAccount UpdateAccount DeleteAccount ListAccounts DeliverMessages WatchShard
     ListDueDocuments SetPassword DeletePassword ListPasswords ExportPasswords CheckPassword
     DisableAccount EnableAccount GetLoginState RecordLogin SetAlias DeleteAlias GetAlias LookUpName
-    SearchNames GetDeliveryCapabilities
+    SearchNames GetDeliveryCapabilities ListGatewayListeners
     ListAliases ListGateways QueryGateway WatchSessionQueries AnswerSessionQuery UnregisterGateway
 """
 BATCH_FIELDS = {
