@@ -20,6 +20,7 @@ from mailraft.client.documents import (
     UpdateDocument,
 )
 from mailraft.client.failures import IntegrityError, LevelNotMetError
+from mailraft.client.feed import ChangeCause, ChangeKind
 from mailraft.client.ids import id_of_mail
 from mailraft.client.incarnations import get_incarnation
 from mailraft.client.options import (
@@ -45,6 +46,8 @@ from mailraft.wire.errors import MailraftError
 __all__ = [
     "Ack",
     "AsyncClient",
+    "ChangeCause",
+    "ChangeKind",
     "CheckDocument",
     "Client",
     "Consistency",

@@ -116,6 +116,8 @@ NEW_OWNERS = 6
 DISABLED_TEAMS = 6
 # Gateways send the out-of-office reply of an account, and the web process may change it.
 OUT_OF_OFFICE = 6
+# Shards record their changes and the causes for WatchFeed, and cursors name their cluster.
+FEED = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -229,6 +231,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.Node.witness": WITNESSES,
         "mailraft.v1.Replica.witness": WITNESSES,
         "mailraft.v1.JobSpec.promote": WITNESSES,
+        "mailraft.internal.v1.Append.cause": FEED,
         "mailraft.internal.v1.Append.ignore_quota": IGNORE_QUOTA,
         "mailraft.internal.v1.Append.quota_grace_bytes": QUOTA_GRACE,
         "mailraft.internal.v1.BeginUpload.ignore_quota": IGNORE_QUOTA,

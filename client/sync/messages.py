@@ -13,6 +13,7 @@ from typing import Unpack
 from mailraft.client import calls
 from mailraft.client.calls import Mailbox, Messages
 from mailraft.client.documents import DocumentChange, build_changes
+from mailraft.client.feed import ChangeCause
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ListArgs, MessageView, ReadArgs, WriteArgs
 from mailraft.client.results import (
@@ -25,7 +26,7 @@ from mailraft.client.results import (
 )
 from mailraft.client.sync.bodies import BodyCalls
 from mailraft.client.sync.flags import FlagCalls
-from mailraft.v1 import common_pb2, delivery_pb2, message_pb2, message_service_pb2
+from mailraft.v1 import change_pb2, common_pb2, delivery_pb2, message_pb2, message_service_pb2
 from mailraft.wire import bodies, errors, feature_levels, limits
 
 # A node serves no other client while it reads the messages of one request.
@@ -107,6 +108,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         documents: Sequence[DocumentChange] = (),
         ignore_quota: bool = False,
         quota_grace_bytes: int = 0,
+        cause: ChangeCause = ChangeCause.UNSPECIFIED,
         **args: Unpack[WriteArgs],
     ) -> Sequence[delivery_pb2.AppendedMessage]:
         """Append messages to a mailbox atomically and in order, and return the result for each.
@@ -117,7 +119,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         `documents` are changed atomically with the messages, and count toward the 4 MiB. With
         `ignore_quota` (feature level 5), the messages are stored even if they exceed the quota.
         With `quota_grace_bytes` (feature level 5), they may exceed the storage quota by that much
-        if the account is still below it.
+        if the account is still below it. `cause` is what watch_feed reports instead of APPENDED.
 
         Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError, and with `documents`
         also the errors of write_documents.
@@ -137,6 +139,7 @@ class MessageCalls(BodyCalls, FlagCalls):
             document_changes=changes,
             ignore_quota=ignore_quota,
             quota_grace_bytes=quota_grace_bytes,
+            cause=change_pb2.ChangeCause.ValueType(cause),
         )
         response: delivery_pb2.AppendMessagesResponse = self._write(request, args)
         return calls.require_level_met(response.served, response.messages)

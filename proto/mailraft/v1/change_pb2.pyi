@@ -40,6 +40,86 @@ CHANGE_KIND_UPDATED: ChangeKind.ValueType  # 2
 CHANGE_KIND_DESTROYED: ChangeKind.ValueType  # 3
 Global___ChangeKind: _TypeAlias = ChangeKind  # noqa: Y015
 
+class _ChangeCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ChangeCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CHANGE_CAUSE_UNSPECIFIED: _ChangeCause.ValueType  # 0
+    """The event is about an account or a mailbox."""
+    CHANGE_CAUSE_DELIVERED: _ChangeCause.ValueType  # 1
+    """New mail has arrived, through LMTP or the API. This includes mail that Sieve has filed."""
+    CHANGE_CAUSE_APPENDED: _ChangeCause.ValueType  # 2
+    """A client has stored the message, with IMAP APPEND or with AppendMessages."""
+    CHANGE_CAUSE_DRAFT_SAVED: _ChangeCause.ValueType  # 3
+    """A client has stored the message with the keyword $draft, or in the Drafts mailbox."""
+    CHANGE_CAUSE_SENT: _ChangeCause.ValueType  # 4
+    """The message is the sender's copy of a submission."""
+    CHANGE_CAUSE_IMPORTED: _ChangeCause.ValueType  # 5
+    """The message was imported from another server or from files."""
+    CHANGE_CAUSE_RENAMED: _ChangeCause.ValueType  # 6
+    """The message was copied because its account is being renamed."""
+    CHANGE_CAUSE_RESTORED: _ChangeCause.ValueType  # 7
+    """The message was restored from a backup."""
+    CHANGE_CAUSE_COPIED: _ChangeCause.ValueType  # 8
+    """The message was added to a further mailbox (UPDATED), or is a copy with a new ID (CREATED)."""
+    CHANGE_CAUSE_MOVED: _ChangeCause.ValueType  # 9
+    """The message was moved. It is CREATED if it has a new ID, as after a move between accounts."""
+    CHANGE_CAUSE_UNDELETED: _ChangeCause.ValueType  # 10
+    """An expunged message was undeleted. It is CREATED again with its former ID."""
+    CHANGE_CAUSE_FLAGS_CHANGED: _ChangeCause.ValueType  # 11
+    """The keywords or the Deleted flag of the message have changed."""
+    CHANGE_CAUSE_EXPUNGED: _ChangeCause.ValueType  # 12
+    """A client has expunged the message. With this cause and the next two, the message is UPDATED if
+    it remains in another mailbox, and otherwise DESTROYED.
+    """
+    CHANGE_CAUSE_EXPIRED: _ChangeCause.ValueType  # 13
+    """A retention rule, or the age limit of the Trash or Junk mailbox, has expunged the message."""
+    CHANGE_CAUSE_MAILBOX_DELETED: _ChangeCause.ValueType  # 14
+    """A mailbox of the message was deleted."""
+    CHANGE_CAUSE_THREAD_MERGED: _ChangeCause.ValueType  # 15
+    """The message has another thread ID, because its thread was merged with another one."""
+
+class ChangeCause(_ChangeCause, metaclass=_ChangeCauseEnumTypeWrapper):
+    """Why a message was created, updated or destroyed. Later releases may add causes."""
+
+CHANGE_CAUSE_UNSPECIFIED: ChangeCause.ValueType  # 0
+"""The event is about an account or a mailbox."""
+CHANGE_CAUSE_DELIVERED: ChangeCause.ValueType  # 1
+"""New mail has arrived, through LMTP or the API. This includes mail that Sieve has filed."""
+CHANGE_CAUSE_APPENDED: ChangeCause.ValueType  # 2
+"""A client has stored the message, with IMAP APPEND or with AppendMessages."""
+CHANGE_CAUSE_DRAFT_SAVED: ChangeCause.ValueType  # 3
+"""A client has stored the message with the keyword $draft, or in the Drafts mailbox."""
+CHANGE_CAUSE_SENT: ChangeCause.ValueType  # 4
+"""The message is the sender's copy of a submission."""
+CHANGE_CAUSE_IMPORTED: ChangeCause.ValueType  # 5
+"""The message was imported from another server or from files."""
+CHANGE_CAUSE_RENAMED: ChangeCause.ValueType  # 6
+"""The message was copied because its account is being renamed."""
+CHANGE_CAUSE_RESTORED: ChangeCause.ValueType  # 7
+"""The message was restored from a backup."""
+CHANGE_CAUSE_COPIED: ChangeCause.ValueType  # 8
+"""The message was added to a further mailbox (UPDATED), or is a copy with a new ID (CREATED)."""
+CHANGE_CAUSE_MOVED: ChangeCause.ValueType  # 9
+"""The message was moved. It is CREATED if it has a new ID, as after a move between accounts."""
+CHANGE_CAUSE_UNDELETED: ChangeCause.ValueType  # 10
+"""An expunged message was undeleted. It is CREATED again with its former ID."""
+CHANGE_CAUSE_FLAGS_CHANGED: ChangeCause.ValueType  # 11
+"""The keywords or the Deleted flag of the message have changed."""
+CHANGE_CAUSE_EXPUNGED: ChangeCause.ValueType  # 12
+"""A client has expunged the message. With this cause and the next two, the message is UPDATED if
+it remains in another mailbox, and otherwise DESTROYED.
+"""
+CHANGE_CAUSE_EXPIRED: ChangeCause.ValueType  # 13
+"""A retention rule, or the age limit of the Trash or Junk mailbox, has expunged the message."""
+CHANGE_CAUSE_MAILBOX_DELETED: ChangeCause.ValueType  # 14
+"""A mailbox of the message was deleted."""
+CHANGE_CAUSE_THREAD_MERGED: ChangeCause.ValueType  # 15
+"""The message has another thread ID, because its thread was merged with another one."""
+Global___ChangeCause: _TypeAlias = ChangeCause  # noqa: Y015
+
 @_typing.final
 class ListChangesRequest(_message.Message):
     """Requests the changes to an account since a given state (RFC 8620 section 5.2)."""

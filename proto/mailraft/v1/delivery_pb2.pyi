@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from mailraft.v1 import change_pb2 as _change_pb2
 from mailraft.v1 import common_pb2 as _common_pb2
 from mailraft.v1 import document_pb2 as _document_pb2
 from mailraft.v1 import error_pb2 as _error_pb2
@@ -354,6 +355,7 @@ class AppendMessagesRequest(_message.Message):
     DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
     IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     QUOTA_GRACE_BYTES_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     ignore_quota: _builtins.bool
@@ -363,6 +365,11 @@ class AppendMessagesRequest(_message.Message):
     quota_grace_bytes: _builtins.int
     """If the account is below its storage quota before this call, the messages may exceed that quota
     by this much. Ignored below feature level 5.
+    """
+    cause: _change_pb2.ChangeCause.ValueType
+    """The cause with which WatchFeed reports the messages: DELIVERED, APPENDED, DRAFT_SAVED, SENT,
+    IMPORTED, RENAMED, RESTORED, COPIED or MOVED. The default is APPENDED, which becomes
+    DRAFT_SAVED for a draft. Ignored below feature level 6.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -385,10 +392,11 @@ class AppendMessagesRequest(_message.Message):
         document_changes: _abc.Iterable[_document_pb2.DocumentChange] | None = ...,
         ignore_quota: _builtins.bool = ...,
         quota_grace_bytes: _builtins.int = ...,
+        cause: _change_pb2.ChangeCause.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "ignore_quota", b"ignore_quota", "messages", b"messages", "quota_grace_bytes", b"quota_grace_bytes", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "document_changes", b"document_changes", "ignore_quota", b"ignore_quota", "messages", b"messages", "quota_grace_bytes", b"quota_grace_bytes", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1189,10 +1189,13 @@ class Append(_message.Message):
     DOCUMENT_CHANGES_FIELD_NUMBER: _builtins.int
     IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     QUOTA_GRACE_BYTES_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     ignore_quota: _builtins.bool
     quota_grace_bytes: _builtins.int
     """See AppendMessagesRequest.quota_grace_bytes."""
+    cause: _builtins.int
+    """A value of mailraft.v1.ChangeCause. 0 means APPENDED."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppendItem]: ...
     @_builtins.property
@@ -1210,10 +1213,11 @@ class Append(_message.Message):
         document_changes: _abc.Iterable[Global___DocumentChange] | None = ...,
         ignore_quota: _builtins.bool = ...,
         quota_grace_bytes: _builtins.int = ...,
+        cause: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "items", b"items", "quota_grace_bytes", b"quota_grace_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "items", b"items", "quota_grace_bytes", b"quota_grace_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
