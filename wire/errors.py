@@ -550,6 +550,18 @@ class ColdReadDeferredError(FailedPreconditionError):
     reason = error_pb2.ERROR_REASON_COLD_READ_DEFERRED
 
 
+class RelayNotConfiguredError(FailedPreconditionError):
+    """No recipient is local, and the gateway has no relay (the setting smtp_relay)."""
+
+    reason = error_pb2.ERROR_REASON_RELAY_NOT_CONFIGURED
+
+
+class SubmissionStartedError(FailedPreconditionError):
+    """The submission cannot be cancelled, because its transmission has been attempted."""
+
+    reason = error_pb2.ERROR_REASON_SUBMISSION_STARTED
+
+
 class InvalidArgumentError(MailraftError):
     """The request is invalid and must not be retried unchanged."""
 
@@ -615,6 +627,12 @@ class AliasNotFoundError(NotFoundError):
     """The alias does not exist."""
 
     reason = error_pb2.ERROR_REASON_ALIAS_NOT_FOUND
+
+
+class SubmissionNotFoundError(NotFoundError):
+    """The submission does not exist, or its record has expired."""
+
+    reason = error_pb2.ERROR_REASON_SUBMISSION_NOT_FOUND
 
 
 class MailboxNotFoundError(NotFoundError):
@@ -711,6 +729,12 @@ class RightsMissingError(PermissionDeniedError):
     """The principal lacks a right that the call needs."""
 
     reason = error_pb2.ERROR_REASON_RIGHTS_MISSING
+
+
+class SenderNotAllowedError(PermissionDeniedError):
+    """The account or the principal may not send mail from this address."""
+
+    reason = error_pb2.ERROR_REASON_SENDER_NOT_ALLOWED
 
 
 class UnauthenticatedError(MailraftError):

@@ -17,10 +17,13 @@ from typing import Final, NamedTuple
 
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument
 from mailraft.v1 import document_pb2
-from mailraft.wire import limits
+from mailraft.wire import limits, submissions
 
 PREFIX: Final = "queue/"
 SMTP_KIND: Final = "smtp"
+SUBMIT_KIND: Final = submissions.SUBMIT_KIND
+LOCAL_SUBMIT_KIND: Final = submissions.LOCAL_SUBMIT_KIND
+SUBMISSION_KINDS: Final = (SUBMIT_KIND, LOCAL_SUBMIT_KIND)
 MOVE_KIND: Final = "move"  # Such an entry completes an IMAP MOVE between two accounts.
 CHUNK_BYTES: Final = limits.DOCUMENT_MAX_BYTES
 

@@ -150,6 +150,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The request set defer_cold_read, and the body must be read from the bucket. Repeat the request
     without that field.
     """
+    ERROR_REASON_RELAY_NOT_CONFIGURED: _ErrorReason.ValueType  # 82
+    """No recipient is local, and the gateway has no relay. Set the gateway's setting smtp_relay."""
+    ERROR_REASON_SUBMISSION_STARTED: _ErrorReason.ValueType  # 83
+    """The submission cannot be cancelled, because its transmission has been attempted."""
     ERROR_REASON_BAD_FIELD: _ErrorReason.ValueType  # 100
     """--- INVALID_ARGUMENT: never retry.
 
@@ -180,6 +184,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     ERROR_REASON_JOB_NOT_FOUND: _ErrorReason.ValueType  # 127
     ERROR_REASON_PASSWORD_NOT_FOUND: _ErrorReason.ValueType  # 128
     ERROR_REASON_ALIAS_NOT_FOUND: _ErrorReason.ValueType  # 129
+    ERROR_REASON_SUBMISSION_NOT_FOUND: _ErrorReason.ValueType  # 131
     ERROR_REASON_ACCOUNT_EXISTS: _ErrorReason.ValueType  # 140
     """---- ALREADY_EXISTS: do not retry. Each type of resource has its own reason. ------------------"""
     ERROR_REASON_MAILBOX_EXISTS: _ErrorReason.ValueType  # 141
@@ -197,6 +202,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """The caller's certificate does not allow access to this account."""
     ERROR_REASON_RIGHTS_MISSING: _ErrorReason.ValueType  # 162
     """The principal lacks a right that the call needs, or the RPC accepts no principal."""
+    ERROR_REASON_SENDER_NOT_ALLOWED: _ErrorReason.ValueType  # 163
+    """The account or the principal may not send from this address, is disabled, or is in a suspended
+    domain.
+    """
     ERROR_REASON_CREDENTIALS_MISSING: _ErrorReason.ValueType  # 170
     """---- UNAUTHENTICATED: do not retry. Each check has its own reason. ----------------------------
 
@@ -343,6 +352,10 @@ ERROR_REASON_COLD_READ_DEFERRED: ErrorReason.ValueType  # 81
 """The request set defer_cold_read, and the body must be read from the bucket. Repeat the request
 without that field.
 """
+ERROR_REASON_RELAY_NOT_CONFIGURED: ErrorReason.ValueType  # 82
+"""No recipient is local, and the gateway has no relay. Set the gateway's setting smtp_relay."""
+ERROR_REASON_SUBMISSION_STARTED: ErrorReason.ValueType  # 83
+"""The submission cannot be cancelled, because its transmission has been attempted."""
 ERROR_REASON_BAD_FIELD: ErrorReason.ValueType  # 100
 """--- INVALID_ARGUMENT: never retry.
 
@@ -373,6 +386,7 @@ ERROR_REASON_NODE_NOT_FOUND: ErrorReason.ValueType  # 126
 ERROR_REASON_JOB_NOT_FOUND: ErrorReason.ValueType  # 127
 ERROR_REASON_PASSWORD_NOT_FOUND: ErrorReason.ValueType  # 128
 ERROR_REASON_ALIAS_NOT_FOUND: ErrorReason.ValueType  # 129
+ERROR_REASON_SUBMISSION_NOT_FOUND: ErrorReason.ValueType  # 131
 ERROR_REASON_ACCOUNT_EXISTS: ErrorReason.ValueType  # 140
 """---- ALREADY_EXISTS: do not retry. Each type of resource has its own reason. ------------------"""
 ERROR_REASON_MAILBOX_EXISTS: ErrorReason.ValueType  # 141
@@ -390,6 +404,10 @@ ERROR_REASON_ACCOUNT_NOT_ALLOWED: ErrorReason.ValueType  # 161
 """The caller's certificate does not allow access to this account."""
 ERROR_REASON_RIGHTS_MISSING: ErrorReason.ValueType  # 162
 """The principal lacks a right that the call needs, or the RPC accepts no principal."""
+ERROR_REASON_SENDER_NOT_ALLOWED: ErrorReason.ValueType  # 163
+"""The account or the principal may not send from this address, is disabled, or is in a suspended
+domain.
+"""
 ERROR_REASON_CREDENTIALS_MISSING: ErrorReason.ValueType  # 170
 """---- UNAUTHENTICATED: do not retry. Each check has its own reason. ----------------------------
 

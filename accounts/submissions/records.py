@@ -1,0 +1,214 @@
+"""The stored record of a submission, which has the status of each recipient.
+
+The ID of a record depends only on the request ID. A retry therefore finds the record at any
+gateway, and also in a renamed or restored account, whose shard does not know the request ID.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import json
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any, Final
+
+from mailraft.accounts.queue.entries import now_ms
+from mailraft.client import AsyncClient, Consistency, PutDocument, errors
+from mailraft.v1 import document_pb2
+from mailraft.wire.submissions import PREFIX
+
+RECORDS_PREFIX: Final = f"{PREFIX}records/"
+INDEX_PREFIX: Final = f"{PREFIX}message-ids/"
+# This exceeds both the window of request IDs and the time within which bounces return.
+LIFETIME_MS: Final = 30 * 86_400_000
+_DETAIL_MAX_BYTES: Final = 400  # The record of 1,000 recipients must fit into one document.
+_STATUS_CODE_MAX_CHARS: Final = 9
+_TIME_MAX_MS: Final = 2**48 - 1
+_SUBMISSION_ID: Final = re.compile(r"[0-9a-f]{36}")
+
+
+class RecipientState(enum.StrEnum):
+    """How far the mail for one recipient has come. submission.proto describes the values."""
+
+    QUEUED = enum.auto()
+    DEFERRED = enum.auto()
+    RELAYED = enum.auto()
+    DELIVERED = enum.auto()
+    FAILED = enum.auto()
+    CANCELLED = enum.auto()
+    UNKNOWN = enum.auto()
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the queue still has to send the mail."""
+        return self in (RecipientState.QUEUED, RecipientState.DEFERRED)
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientRecord:
+    """The status of one envelope recipient. `status_code` is that of RFC 3463, or empty."""
+
+    address: str
+    state: RecipientState = RecipientState.QUEUED
+    status_code: str = ""
+    detail: str = ""
+    time_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubmissionRecord:
+    """An accepted submission. `etag` is empty until the record has been stored."""
+
+    submission_id: str
+    sender: str
+    recipients: tuple[RecipientRecord, ...]
+    authors: tuple[str, ...] = ()  # These are the addresses in the originator fields.
+    fingerprint: str = ""  # This hash of the request tells a retry from a reuse of its ID.
+    # These three values identify the Sent copy, whose ID changes in a rename or a restore.
+    message_id: str = ""  # This is the Message-ID field, with its angle brackets.
+    size_bytes: int = 0
+    created_ms: int = 0
+    send_at_ms: int = 0  # This is 0 unless the mail was scheduled.
+    # These values are set if a principal other than the owner has submitted the mail.
+    delegate_id: str = ""
+    delegate_incarnation: str = ""
+    etag: str = ""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the queue still has to send the mail to any recipient."""
+        return any(each.state.is_pending for each in self.recipients)
+
+    def list_pending(self) -> list[str]:
+        """Return the addresses to which the queue still has to send the mail."""
+        return [each.address for each in self.recipients if each.state.is_pending]
+
+    def with_status(
+        self,
+        addresses: Collection[str],
+        state: RecipientState,
+        status_code: str = "",
+        detail: str = "",
+    ) -> SubmissionRecord:
+        """Return a record in which some recipients have a new status."""
+        changed = frozenset(addresses)
+        status_code = status_code[:_STATUS_CODE_MAX_CHARS]
+        status = RecipientRecord("", state, status_code, _shorten(detail), now_ms())
+        recipients = tuple(
+            replace(status, address=each.address) if each.address in changed else each
+            for each in self.recipients
+        )
+        return replace(self, recipients=recipients)
+
+    def finish(self, state: RecipientState, detail: str = "") -> SubmissionRecord:
+        """Return a record in which all pending recipients have a final status."""
+        return self.with_status(self.list_pending(), state, detail=detail)
+
+
+def derive_submission_id(request_id: bytes) -> str:
+    """Return the ID of a request's submission. The IDs of later requests sort first."""
+    inverted_ms = _TIME_MAX_MS - int.from_bytes(request_id[:6])
+    digest = hashlib.sha256(b"submission " + request_id).hexdigest()
+    return f"{inverted_ms:012x}{digest[:24]}"
+
+
+def get_request_time_ms(submission_id: str) -> int:
+    """Return the time in the request ID from which the ID of a submission was derived."""
+    return _TIME_MAX_MS - int(submission_id[:12], 16)
+
+
+def is_submission_id(text: str) -> bool:
+    """Return whether a text has the form of a submission ID."""
+    return _SUBMISSION_ID.fullmatch(text) is not None
+
+
+def format_index_name(message_id: str) -> str:
+    """Return the name of the document that leads from a Message-ID to its latest submission."""
+    bare = message_id.strip().strip("<>").encode(errors="replace")
+    return INDEX_PREFIX + hashlib.sha256(bare).hexdigest()[:32]
+
+
+def build_put(record: SubmissionRecord) -> PutDocument:
+    """Return the change that stores a record, unless another writer has stored it meanwhile."""
+    members = asdict(record)
+    del members["etag"]
+    return PutDocument(
+        RECORDS_PREFIX + record.submission_id,
+        _encode_json(members),
+        # Neither a long outage nor a jump of the clock may take the record from its queue entry.
+        expire_time_ms=0 if record.is_pending else _compute_expiry_ms(record, now_ms()),
+        if_etag=record.etag or None,
+        if_absent=not record.etag,
+    )
+
+
+def build_index_put(record: SubmissionRecord) -> PutDocument:
+    """Return the change that lets `find_by_message_id` find a new record."""
+    return PutDocument(
+        format_index_name(record.message_id),
+        record.submission_id.encode(),
+        expire_time_ms=_compute_expiry_ms(record, record.send_at_ms or record.created_ms),
+    )
+
+
+def decode_record(document: document_pb2.Document) -> SubmissionRecord:
+    """Return the record in a document, without the members that a later release has added."""
+    try:
+        members = _select_known(SubmissionRecord, json.loads(document.content))
+        members["recipients"] = tuple(map(_decode_recipient, members["recipients"]))
+        members["authors"] = tuple(members["authors"])
+        return SubmissionRecord(**members, etag=document.etag)
+    except (KeyError, TypeError, ValueError) as error:
+        raise errors.InternalError(f"the document {document.name} is damaged: {error}") from None
+
+
+async def read_record(
+    client: AsyncClient, account_id: str, submission_id: str
+) -> SubmissionRecord | None:
+    """Return the current record of a submission, or None if there is none."""
+    if not is_submission_id(submission_id):
+        return None
+    name = RECORDS_PREFIX + submission_id
+    found = await client.get_documents(account_id, [name], consistency=Consistency.LEASE)
+    return decode_record(found[name]) if name in found else None
+
+
+async def find_by_message_id(
+    client: AsyncClient, account_id: str, message_id: str
+) -> SubmissionRecord | None:
+    """Return the latest submission with a Message-ID, whose angle brackets are optional."""
+    name = format_index_name(message_id)
+    found = await client.get_documents(account_id, [name], consistency=Consistency.LEASE)
+    if name not in found:
+        return None
+    return await read_record(client, account_id, found[name].content.decode(errors="replace"))
+
+
+def _compute_expiry_ms(record: SubmissionRecord, time_ms: int) -> int:
+    # The record must outlast the window of its request ID even if this process's clock is behind.
+    return max(time_ms, get_request_time_ms(record.submission_id)) + LIFETIME_MS
+
+
+def _decode_recipient(stored: Mapping[str, Any]) -> RecipientRecord:
+    members = _select_known(RecipientRecord, stored)
+    members["state"] = RecipientState(members["state"])
+    return RecipientRecord(**members)
+
+
+def _select_known(
+    kind: type[SubmissionRecord | RecipientRecord], stored: Mapping[str, Any]
+) -> dict[str, Any]:
+    return {each.name: stored[each.name] for each in fields(kind) if each.name in stored}
+
+
+def _encode_json(value: object) -> bytes:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
+
+
+def _shorten(detail: str) -> str:
+    line = "".join(each if each.isprintable() else " " for each in detail[:_DETAIL_MAX_BYTES])
+    while len(_encode_json(line)) > _DETAIL_MAX_BYTES:
+        line = line[:-10]
+    return line

@@ -1,0 +1,20 @@
+"""The documents and the limits of submitted mail, on which gateways and nodes must agree."""
+
+from __future__ import annotations
+
+from typing import Final
+
+# Applications have been free to name their own documents "submissions/...".
+PREFIX: Final = "$submissions/"
+LIMITS_DOCUMENT: Final = f"{PREFIX}limits"
+SUBMIT_KIND: Final = "submit"  # Only gateways with a relay process these queue entries.
+LOCAL_SUBMIT_KIND: Final = "submit-local"  # A gateway without a relay has accepted these.
+QUEUE_PREFIXES: Final = (f"queue/{SUBMIT_KIND}/", f"queue/{LOCAL_SUBMIT_KIND}/")
+
+DEFAULT_RECIPIENTS_PER_HOUR: Final = 1_000
+DEFAULT_RECIPIENTS_PER_DAY: Final = 10_000
+
+
+def is_submission_document(name: str) -> bool:
+    """Return whether a document is a record, a counter or a queue entry of submitted mail."""
+    return name.startswith((PREFIX, *QUEUE_PREFIXES))
