@@ -25,6 +25,8 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace, is_grace_enabled
 from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.tls import ServerTls
+from mailraft.gateway.delivery.notifications import SuccessNotifier
+from mailraft.gateway.delivery.service import LocalDelivery
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.imap.server import ImapServer
@@ -35,7 +37,6 @@ from mailraft.gateway.learning.service import SpamLearning
 from mailraft.gateway.listeners.group import ListenerGroup
 from mailraft.gateway.listeners.proxy import ProxyPolicy
 from mailraft.gateway.listeners.sockets import ConnectionHandler
-from mailraft.gateway.lmtp.notifications import SuccessNotifier
 from mailraft.gateway.lmtp.server import Lmtp
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import MailLog
@@ -239,10 +240,9 @@ class Gateway:
             self._metrics,
             exceed_quota=options.quota_grace != NO_GRACE,
         )
-        lmtp = Lmtp(
+        local_delivery = LocalDelivery(
             self._client,
             addresses,
-            options.name,
             spools,
             self._metrics,
             quota_warnings=warnings,
@@ -253,7 +253,9 @@ class Gateway:
             else None,
             notifier=SuccessNotifier(self._client, self._outbox),
             quota_grace=options.quota_grace,
+            outbox=self._outbox,
         )
+        lmtp = Lmtp(self._client, addresses, options.name, spools, delivery=local_delivery)
         policy = QuotaPolicyServer(
             addresses,
             options.over_quota_action,

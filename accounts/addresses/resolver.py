@@ -71,6 +71,28 @@ class LocalRecipient(NamedTuple):
     final_address: str
 
 
+class ExternalForward(NamedTuple):
+    """The targets outside the cluster to which one alias or account, `address`, forwards mail.
+
+    The queue of `account` holds that mail. It is the account that forwards, or else the first
+    local member of the alias. `is_only_copy` means that it forwards its mail and keeps no copy.
+    """
+
+    account: account_pb2.Account
+    address: str
+    targets: Sequence[str]
+    is_only_copy: bool
+
+
+class AddressRoute(NamedTuple):
+    """Everything that an address leads to. `account_ids` includes accounts that only forward."""
+
+    destinations: Mapping[DeliveryTarget, LocalRecipient]
+    forwards: Sequence[ExternalForward]
+    account_ids: frozenset[str]
+    is_suspended: bool
+
+
 class ExternalTargetError(Exception):
     """The gateway cannot deliver to an alias by itself, usually because a target is external.
 
@@ -173,6 +195,35 @@ class AddressResolver:
             raise DomainSuspendedError
         return recipients
 
+    async def find_route(self, address: str) -> AddressRoute:
+        """Return the local and the external targets of an address, for mail that bypasses the MTA.
+
+        Raises AliasLoopError, and ExternalTargetError if the address has only external targets.
+        """
+        table = await self.read_table()
+        parsed = MailAddress.parse(address)
+        is_suspended = table.is_suspended(parsed.domain)
+        expansion = self._new_expansion(catch_all=True)
+        entry = await expansion.find(parsed)
+        if entry is None or await expansion.is_dangling(parsed, entry):
+            expansion.directory.check_available()
+            self._check_domain_is_known(parsed.domain)
+            return AddressRoute({}, (), frozenset(), is_suspended)
+        await expansion.expand(parsed, entry)
+        if not expansion.destinations:
+            raise ExternalTargetError(f"{address} has no local target")
+        storing = expansion.select_storing()
+        if not storing and not expansion.external:
+            storing = expansion.destinations
+        account_ids = frozenset(each.account_id for each in expansion.destinations)
+        receiving_ids = {each.account_id for each in storing} or account_ids
+        return AddressRoute(
+            expansion.describe_recipients(storing, address, parsed.domain),
+            expansion.list_forwards(parsed.domain),
+            account_ids,
+            is_suspended or all(map(table.is_account_suspended, receiving_ids)),
+        )
+
     def _check_domain_is_known(self, domain: str) -> None:
         """Raise UnavailableError if a domain may have been added since the last known table."""
         is_outdated = isinstance(self._source, DomainCache) and self._source.failure is not None
@@ -193,12 +244,7 @@ class AddressResolver:
             raise ExternalTargetError(f"{address} has the external target {target!r}")
         # A message that has reached LMTP is always stored in at least one account.
         destinations = expansion.select_storing() or expansion.destinations
-        return {
-            destination: LocalRecipient(
-                account, address, _format_address(expansion.with_domain(final, parsed.domain))
-            )
-            for destination, (account, final) in destinations.items()
-        }
+        return expansion.describe_recipients(destinations, address, parsed.domain)
 
     async def find_login_account(self, name: str, *, query_backends: bool = False) -> str:
         """Return the id of the one account that a login name identifies, or "" if there is none.
@@ -366,7 +412,8 @@ class _Expansion:
         self._domains = directory.table.local_domains
         self._catch_all = catch_all
         self.destinations: dict[DeliveryTarget, tuple[account_pb2.Account, MailAddress]] = {}
-        self.external: dict[MailAddress, None] = {}
+        # Each target has the address that names it, and the nearest forwarding account or "".
+        self.external: dict[MailAddress, tuple[MailAddress, str]] = {}
         self.own_account, self._owners_only = "", owners_only
         self._look_up, self._shallow, self._guard = look_up, shallow, guard
         self._current_targets: dict[tuple[str, str], tuple[str, ...]] = {}
@@ -393,6 +440,34 @@ class _Expansion:
             for destination, each in self.destinations.items()
             if not self._forwards_only.get(destination.account_id)
         }
+
+    def describe_recipients(
+        self,
+        destinations: Mapping[DeliveryTarget, tuple[account_pb2.Account, MailAddress]],
+        address: str,
+        domain: str,
+    ) -> dict[DeliveryTarget, LocalRecipient]:
+        """Return the recipient of each destination that an address in `domain` has led to."""
+        return {
+            target: LocalRecipient(account, address, _format_address(self.with_domain(end, domain)))
+            for target, (account, end) in destinations.items()
+        }
+
+    def list_forwards(self, domain: str) -> list[ExternalForward]:
+        """Return the external targets, grouped by the alias or the account that names them."""
+        accounts = {account.account_id: account for account, _ in self.destinations.values()}
+        groups: dict[tuple[MailAddress, str], list[str]] = {}
+        for target, source in self.external.items():
+            groups.setdefault(source, []).append(_format_address(target))
+        return [
+            ExternalForward(
+                accounts[account_id or min(accounts)],
+                _format_address(self.with_domain(address, domain)),
+                targets,
+                self._forwards_only.get(account_id, False),
+            )
+            for (address, account_id), targets in groups.items()
+        ]
 
     async def find(self, address: MailAddress) -> DirectoryEntry | None:
         """Return the account or alias that matches the address, or None.
@@ -510,7 +585,7 @@ class _Expansion:
             )
         for target in direct_targets:
             if target.entry is None:
-                self._add_external(target.address, address.domain, (*path, entry.name))
+                self._add_external(target.address, address, (*path, entry.name))
             else:
                 await self.expand(target.address, target.entry, (*path, entry.name))
 
@@ -530,9 +605,11 @@ class _Expansion:
         elif not any(target.is_self for target in targets):
             raise AliasLoopError(f"the alias {loop[0]!r} refers back to itself")
 
-    def _add_external(self, target: MailAddress, domain: str, path: Sequence[str]) -> None:
+    def _add_external(self, target: MailAddress, source: MailAddress, path: Sequence[str]) -> None:
+        domain = source.domain
         target = self.with_domain(target, domain)
-        self.external[target] = None
+        forwarder = next((each for each in reversed(path) if each in self._forwards_only), "")
+        self.external.setdefault(target, (source, forwarder))
         # Mail for an unknown local address will probably bounce, so it must not be the only copy.
         is_hosted = self.directory.table.is_hosted(target.domain)
         if is_hosted or ascii_domain(target.domain) == ascii_domain(domain):

@@ -13,12 +13,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import Final, NoReturn
 
-from mailraft.accounts.addresses.resolver import (
-    AddressResolver,
-    DeliveryTarget,
-    ExternalTargetError,
-    LocalRecipient,
-)
+from mailraft.accounts.addresses.resolver import AddressResolver, ExternalTargetError
 from mailraft.client import AsyncClient
 from mailraft.common.pacing import Pacer
 from mailraft.gateway.common.metrics import GatewayMetrics
@@ -31,14 +26,12 @@ from mailraft.gateway.common.stream import (
     ProtocolStream,
 )
 from mailraft.gateway.common.trace_fields import format_trace_fields
-from mailraft.gateway.filtering.plan import Disposition, ReceivedMessage, Rejection
-from mailraft.gateway.filtering.service import MailFilter
-from mailraft.gateway.lmtp.call_groups import CallGroups
-from mailraft.gateway.lmtp.delivery import Deliverer, DeliveryResult, identify_message
-from mailraft.gateway.lmtp.envelope import EnvelopePath, parse_path
-from mailraft.gateway.lmtp.header import QUEUE_ID_PATTERN, ReceivedHeader
-from mailraft.gateway.lmtp.notifications import SuccessNotifier
-from mailraft.gateway.lmtp.replies import (
+from mailraft.gateway.delivery.call_groups import CallGroups
+from mailraft.gateway.delivery.envelope import EnvelopePath, parse_path
+from mailraft.gateway.delivery.header import QUEUE_ID_PATTERN, ReceivedHeader
+from mailraft.gateway.delivery.notifications import SuccessNotifier
+from mailraft.gateway.delivery.recipients import ResolvedRecipient
+from mailraft.gateway.delivery.replies import (
     DELIVERED,
     REPLY_MAX_BYTES,
     TOO_LARGE,
@@ -47,6 +40,10 @@ from mailraft.gateway.lmtp.replies import (
     classify_reply,
     error_to_reply,
 )
+from mailraft.gateway.delivery.service import DeliveryEnvelope, LocalDelivery
+from mailraft.gateway.delivery.storing import Deliverer, DeliveryResult, identify_message
+from mailraft.gateway.filtering.plan import Disposition, ReceivedMessage, Rejection
+from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
 from mailraft.gateway.quota.warning_mail import QuotaWarnings
@@ -72,9 +69,7 @@ class _MailTransaction:
     message: LoggedMessage
     spool: Spool
     envelope_id: str = ""
-    recipients: list[tuple[EnvelopePath, Mapping[DeliveryTarget, LocalRecipient]]] = field(
-        default_factory=list
-    )
+    recipients: list[ResolvedRecipient] = field(default_factory=list)
     chunking: bool = False  # Whether BDAT has been used.
     rejection: str = ""  # The reply for all recipients once the data has been rejected.
     header: ReceivedHeader | None = None  # This outlives the spool of rejected data, for the log.
@@ -98,8 +93,9 @@ class _MailTransaction:
 
 
 class Lmtp:
-    """The LMTP server, which delivers the messages that an MTA sends to the recipients'
-    accounts.
+    """The LMTP server, which passes the messages of an MTA to the delivery agent.
+
+    Without `delivery`, it creates an agent of its own from the other arguments.
     """
 
     def __init__(
@@ -116,24 +112,25 @@ class Lmtp:
         default_mailboxes: DefaultMailboxes | None = None,
         notifier: SuccessNotifier | None = None,
         quota_grace: QuotaGrace = NO_GRACE,
+        delivery: LocalDelivery | None = None,
     ) -> None:
-        self.addresses, self.name = addresses, name
+        self.addresses = addresses
+        self.name = name
         self.budget = budget
-        self.busy_sessions: set[_LmtpSession] = set()  # These have an open transaction.
-        self.lookups = CallGroups(self.busy_sessions)
-        self._deliverer = Deliverer(
+        self._delivery = delivery or LocalDelivery(
             mail,
             addresses,
             budget,
-            mail_filter,
-            default_mailboxes,
-            quota_grace,
-            CallGroups(self.busy_sessions),
+            metrics,
+            quota_warnings=quota_warnings,
+            mail_filter=mail_filter,
+            mail_log=mail_log,
+            default_mailboxes=default_mailboxes,
+            notifier=notifier,
+            quota_grace=quota_grace,
         )
-        self._notifier = notifier
-        self._metrics = metrics or GatewayMetrics()
-        self._quota_warnings = quota_warnings
-        self._mail_log = mail_log or MailLog()
+        self.busy_sessions = self._delivery.transactions
+        self.lookups = CallGroups(self.busy_sessions)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one LMTP connection until either side closes it."""
@@ -148,83 +145,22 @@ class Lmtp:
 
     def refuse(self, message: LoggedMessage, address: str, reply: str) -> str:
         """Log and count the failure of a recipient that no account was asked to store."""
-        self._mail_log.record_delivery(message, address, classify_reply(reply), reply=reply)
-        return self._finalize_reply(message, reply)
+        self._delivery.refuse(message, address, reply)
+        return append_id(reply, message.id)
 
     async def deliver(self, transaction: _MailTransaction) -> Sequence[str]:
         """Store the message of a transaction, and return the LMTP reply for each recipient."""
-        sender, recipients = transaction.message.sender, transaction.recipients
-        data = transaction.spool.get_extent_from(0)
-        header = transaction.header or ReceivedHeader(data)
-        queue_id = transaction.message.queue_id or header.find_queue_id()
-        message = LoggedMessage(
-            transaction.message.id, sender, queue_id, header.message_id, len(data)
+        message = transaction.message
+        recipients = transaction.recipients
+        envelope = DeliveryEnvelope(
+            message.sender, recipients, message.id, message.queue_id, transaction.envelope_id
         )
-        fields = format_trace_fields(sender, [path.address for path, _ in recipients])
-        if transaction.rejection or len(fields) + len(data) > limits.UPLOAD_MAX_BYTES:
-            reply = transaction.rejection or TOO_LARGE
-            return [self.refuse(message, path.address, reply) for path, _ in recipients]
-        # If a name was reused between two RCPT commands, the first incarnation defers both.
-        local = dict(
-            each for _, destinations in reversed(recipients) for each in destinations.items()
-        )
-        shared = {each for _, group in recipients if len(group) > 1 for each in group}
-        originals = {
-            each: path.original_recipient for path, group in reversed(recipients) for each in group
-        }
-        time_s, extensions = header.find_stable_time_s(), (each.mailbox for each in local)
-        messages = {
-            extension: ReceivedMessage(sender, fields, data, request_id, queue_id)
-            for extension, request_id in await identify_message(sender, data, time_s, extensions)
-        }
-        results = await self._deliverer.deliver(messages, local, shared, originals)
-        replies, pacer = [], Pacer()
-        for path, destinations in recipients:
-            failures = []
-            for each in destinations:
-                reply = self._report(message, path.address, each.account_id, results[each])
-                # One member of an alias cannot reject the message for the others.
-                if reply and (len(destinations) == 1 or not isinstance(results[each], Rejection)):
-                    failures.append(reply)
-                await pacer.checkpoint()
-            if path.notify_success and sender and not failures and self._notifier is not None:
-                # Every attempt must choose the same account, which remembers the request id.
-                first = min(destinations)
-                try:
-                    await self._notifier.notify(
-                        messages[first.mailbox], transaction.envelope_id, path, local[first]
-                    )
-                except errors.MailraftError as error:
-                    failures.append(error_to_reply(error))
-            # A temporary failure takes precedence over a permanent one, because the retry skips
-            # the accounts that succeeded.
-            replies.append(self._finalize_reply(message, min(failures, default=DELIVERED)))
-        if self._quota_warnings is not None:
-            delivered = [
-                each for key, each in local.items() if isinstance(results[key], Disposition)
-            ]
-            await self._quota_warnings.check(delivered, len(fields) + len(data))
-        return replies
-
-    def _report(
-        self, message: LoggedMessage, address: str, account_id: str, result: DeliveryResult
-    ) -> str:
-        """Log the result for one account. Return the reply for a failure, or else ""."""
-        record, reply = self._mail_log.record_delivery, ""
-        if isinstance(result, Disposition):
-            record(message, address, result.outcome, account=account_id, mailboxes=result.mailboxes)
-        elif isinstance(result, Rejection):
-            reply = f"550 5.7.1 {result.reason}"
-            # The reason is the user's own text, which does not belong in the log.
-            record(message, address, "rejected", account=account_id)
-        else:
-            reply = error_to_reply(result)
-            record(message, address, classify_reply(reply), account=account_id, reply=reply)
-        return reply
-
-    def _finalize_reply(self, message: LoggedMessage, reply: str) -> str:
-        self._metrics.recipients.labels(classify_reply(reply)).inc()
-        return append_id(reply, message.id)
+        if reply := transaction.rejection:
+            assert transaction.header is not None
+            logged = envelope.describe(transaction.header, 0)
+            return [self.refuse(logged, each.path.address, reply) for each in recipients]
+        outcomes = await self._delivery.deliver(envelope, transaction.spool.get_extent_from(0))
+        return [append_id(each.reply, message.id) for each in outcomes]
 
 
 class _LmtpSession:
@@ -357,7 +293,7 @@ class _LmtpSession:
             return error_to_reply(error)
         if not destinations:
             return UNKNOWN_USER
-        transaction.recipients.append((path, destinations))
+        transaction.recipients.append(ResolvedRecipient(path, destinations))
         return ""
 
     async def _handle_data(self, _: str) -> None:

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from mailraft.gateway.lmtp import call_groups
-from mailraft.gateway.lmtp.call_groups import FULL_GROUP_CALLS, TRANSACTIONS_MIN, CallGroups
+from mailraft.gateway.delivery import call_groups
+from mailraft.gateway.delivery.call_groups import FULL_GROUP_CALLS, TRANSACTIONS_MIN, CallGroups
 
 
 class HangingCalls:

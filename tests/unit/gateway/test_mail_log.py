@@ -22,7 +22,7 @@ from filtered_mail import (
 from mailraft.accounts.aliases.table import set_alias
 from mailraft.gateway.auth.logins import AuthenticatedUser, LoginAttempt
 from mailraft.gateway.common.spool import SpoolBudget
-from mailraft.gateway.lmtp.header import ReceivedHeader
+from mailraft.gateway.delivery.header import ReceivedHeader
 from mailraft.gateway.maillog import lines
 from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
 from mailraft.gateway.sessions.registry import SessionRegistry

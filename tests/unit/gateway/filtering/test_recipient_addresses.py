@@ -20,8 +20,8 @@ from filtered_mail import (
 from mailraft.accounts.addresses.delimiter import RecipientDelimiter
 from mailraft.accounts.scripts.store import AccountScripts
 from mailraft.client import AsyncClient, Consistency
+from mailraft.gateway.delivery.envelope import parse_path
 from mailraft.gateway.filtering.options import FilterOptions
-from mailraft.gateway.lmtp.envelope import parse_path
 from mailraft.sieve import Settings
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -15,8 +15,8 @@ from contextlib import suppress
 from mailraft.accounts.addresses.resolver import LocalRecipient
 from mailraft.client import AsyncClient, errors
 from mailraft.client.ids import derive_step_id
+from mailraft.gateway.delivery.envelope import EnvelopePath
 from mailraft.gateway.filtering.plan import ReceivedMessage
-from mailraft.gateway.lmtp.envelope import EnvelopePath
 from mailraft.gateway.outgoing.delivery_status import compose_delivery_status
 from mailraft.gateway.outgoing.mail import IncomingMail, NotSentError
 from mailraft.gateway.outgoing.outbox import Outbox

@@ -1,4 +1,4 @@
-"""Translates the results of a delivery into LMTP replies."""
+"""Translates the results of a delivery into SMTP replies."""
 
 from __future__ import annotations
 

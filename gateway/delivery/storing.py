@@ -1,4 +1,4 @@
-"""Stores a message that arrived over LMTP in the account of each recipient, exactly once.
+"""Stores a message in the account of each recipient, exactly once.
 
 An MTA that has lost the reply sends the message again, possibly to another gateway and with fewer
 recipients. The request id therefore depends only on the sender, the received bytes and the address
@@ -30,14 +30,14 @@ from mailraft.gateway.common.delivery_steps import (
 )
 from mailraft.gateway.common.quota_grace import QuotaGrace
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
+from mailraft.gateway.delivery.call_groups import CallGroups
+from mailraft.gateway.delivery.extension import find_extension_mailbox
 from mailraft.gateway.filtering.addresses import RecipientAddresses, UserAddresses
 from mailraft.gateway.filtering.evaluation import FilterRecipient
 from mailraft.gateway.filtering.execution import FilteredDelivery
 from mailraft.gateway.filtering.mailboxes import INBOX, MailboxRef
 from mailraft.gateway.filtering.plan import DUPLICATE, Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
-from mailraft.gateway.lmtp.call_groups import CallGroups
-from mailraft.gateway.lmtp.extension import find_extension_mailbox
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.wire import errors, limits
 
@@ -76,7 +76,7 @@ class Deliverer:
 
         `messages` holds the message under the request id of each address extension. Each account
         must still have the incarnation that `recipients` records. `shared` holds the destinations
-        whose LMTP reply also covers other destinations, and `originals` their ORCPT parameters.
+        whose reply also covers other destinations, and `originals` their ORCPT parameters.
         """
         by_extension: defaultdict[str, dict[str, LocalRecipient]] = defaultdict(dict)
         for destination, recipient in recipients.items():

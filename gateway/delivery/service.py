@@ -1,0 +1,264 @@
+"""Delivers a message to addresses. LMTP, the API and local submissions all use this code."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from mailraft.accounts.addresses.resolver import (
+    AddressResolver,
+    DeliveryTarget,
+    ExternalForward,
+    LocalRecipient,
+)
+from mailraft.client import AsyncClient
+from mailraft.client.ids import derive_named_id
+from mailraft.common.pacing import Pacer
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace
+from mailraft.gateway.common.spool import SpoolBudget, SpoolExtent
+from mailraft.gateway.common.trace_fields import format_trace_fields
+from mailraft.gateway.delivery.call_groups import CallGroups
+from mailraft.gateway.delivery.envelope import EnvelopePath
+from mailraft.gateway.delivery.forwarding import Forwarder
+from mailraft.gateway.delivery.header import ReceivedHeader
+from mailraft.gateway.delivery.notifications import SuccessNotifier
+from mailraft.gateway.delivery.recipients import ResolvedRecipient, resolve_recipients
+from mailraft.gateway.delivery.replies import DELIVERED, TOO_LARGE, classify_reply, error_to_reply
+from mailraft.gateway.delivery.storing import Deliverer, DeliveryResult, identify_message
+from mailraft.gateway.filtering.plan import Disposition, ReceivedMessage, Rejection
+from mailraft.gateway.filtering.service import MailFilter
+from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
+from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
+from mailraft.gateway.outgoing.outbox import Outbox
+from mailraft.gateway.quota.warning_mail import QuotaWarnings
+from mailraft.wire import errors, limits
+from mailraft.wire.server.account_scope import ALL, AccountScope
+
+
+class DeliveryEnvelope(NamedTuple):
+    """The envelope of a message whose recipients have been resolved.
+
+    `log_id` identifies the delivery in the mail log, and `queue_id` in the log of the MTA. Without
+    a `request_id`, a retry is recognized by the bytes of the message.
+    """
+
+    sender: str
+    recipients: Sequence[ResolvedRecipient]
+    log_id: str
+    queue_id: str = ""
+    envelope_id: str = ""
+    request_id: bytes | None = None
+
+    def describe(self, header: ReceivedHeader, size_bytes: int) -> LoggedMessage:
+        """Return the fields that identify the message in the mail log."""
+        queue_id = self.queue_id or header.find_queue_id()
+        return LoggedMessage(self.log_id, self.sender, queue_id, header.message_id, size_bytes)
+
+
+@dataclass(slots=True)
+class AddressOutcome:
+    """What became of a message for one recipient address.
+
+    `reply` is an SMTP reply with an enhanced status code. Even after a failure, some members of an
+    alias may have the message: `accepted` lists those, and `forwarded_count` counts the external
+    addresses for which it has been queued.
+    """
+
+    address: str
+    reply: str = DELIVERED
+    accepted: dict[DeliveryTarget, Disposition] = field(default_factory=dict)
+    forwarded_count: int = 0
+
+    @property
+    def outcome(self) -> str:
+        """One of "delivered", "deferred" and "refused"."""
+        return classify_reply(self.reply)
+
+    def record_failure(self, reply: str) -> None:
+        """Record a failure. A temporary one takes precedence, so that the sender retries."""
+        self.reply = reply if self.reply == DELIVERED else min(self.reply, reply)
+
+
+class LocalDelivery:
+    """The delivery agent of one gateway. It logs and counts every recipient.
+
+    A protocol may add its open mail transactions to `transactions`. When there are many, their
+    writes are grouped.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        addresses: AddressResolver,
+        budget: SpoolBudget,
+        metrics: GatewayMetrics | None = None,
+        *,
+        quota_warnings: QuotaWarnings | None = None,
+        mail_filter: MailFilter | None = None,
+        mail_log: MailLog | None = None,
+        default_mailboxes: DefaultMailboxes | None = None,
+        notifier: SuccessNotifier | None = None,
+        quota_grace: QuotaGrace = NO_GRACE,
+        outbox: Outbox | None = None,
+    ) -> None:
+        self.budget = budget
+        self.transactions: set[object] = set()
+        self._addresses = addresses
+        commits = CallGroups(self.transactions)
+        self._deliverer = Deliverer(
+            client, addresses, budget, mail_filter, default_mailboxes, quota_grace, commits
+        )
+        self._forwarder = Forwarder(client, addresses, outbox)
+        self._notifier = notifier
+        self._metrics = metrics or GatewayMetrics()
+        self._quota_warnings = quota_warnings
+        self._mail_log = mail_log or MailLog()
+
+    async def deliver_to_addresses(
+        self,
+        sender: str,
+        addresses: Sequence[str],
+        data: SpoolExtent,
+        request_id: bytes,
+        *,
+        scope: AccountScope = ALL,
+    ) -> list[AddressOutcome]:
+        """Deliver a message that no MTA has handled, and return the outcome for each address.
+
+        A call with the same request id stores and forwards nothing twice, even with other
+        recipients or other bytes. Errors of the store are returned as outcomes.
+        """
+        paths = [EnvelopePath(each, 0) for each in addresses]
+        recipients = await resolve_recipients(self._addresses, paths, scope)
+        log_id = request_id[-6:].hex()
+        envelope = DeliveryEnvelope(sender, recipients, log_id, request_id=request_id)
+        return await self.deliver(envelope, data)
+
+    def refuse(self, message: LoggedMessage, address: str, reply: str) -> AddressOutcome:
+        """Log and count the failure of a recipient that no account was asked to store."""
+        refusal = AddressOutcome(address, reply)
+        self._mail_log.record_delivery(message, address, refusal.outcome, reply=reply)
+        self._metrics.recipients.labels(refusal.outcome).inc()
+        return refusal
+
+    async def deliver(self, envelope: DeliveryEnvelope, data: SpoolExtent) -> list[AddressOutcome]:
+        """Deliver a message to resolved recipients, and return the outcome for each of them."""
+        recipients = envelope.recipients
+        header = ReceivedHeader(data)
+        logged = envelope.describe(header, len(data))
+        addresses = [each.path.address for each in recipients if not each.refusal]
+        fields = format_trace_fields(envelope.sender, addresses)
+        size_bytes = len(fields) + len(data)
+        if size_bytes > limits.UPLOAD_MAX_BYTES:
+            return [self.refuse(logged, each.path.address, TOO_LARGE) for each in recipients]
+        messages = {
+            extension: ReceivedMessage(envelope.sender, fields, data, request_id, logged.queue_id)
+            for extension, request_id in await _derive_request_ids(envelope, header, data)
+        }
+        local: dict[DeliveryTarget, LocalRecipient] = {}
+        originals: dict[DeliveryTarget, str] = {}
+        # If a name was reused between two lookups, the first incarnation defers both recipients.
+        for each in reversed(recipients):
+            local.update(each.destinations)
+            originals.update(dict.fromkeys(each.destinations, each.path.original_recipient))
+        shared = {target for each in recipients if each.is_list for target in each.destinations}
+        results = await self._deliverer.deliver(messages, local, shared, originals)
+        outcomes = []
+        pacer = Pacer()
+        for each in recipients:
+            if each.refusal:
+                outcomes.append(self.refuse(logged, each.path.address, each.refusal))
+                continue
+            outcome = AddressOutcome(each.path.address)
+            for target in each.destinations:
+                self._record(logged, outcome, target, results[target], is_list=each.is_list)
+                await pacer.checkpoint()
+            for forward in each.forwards:
+                await self._forward(logged, outcome, messages[""], forward)
+            if each.path.notify_success and outcome.reply == DELIVERED:
+                await self._notify(envelope, outcome, messages, each)
+            self._metrics.recipients.labels(outcome.outcome).inc()
+            outcomes.append(outcome)
+        if self._quota_warnings is not None:
+            delivered = [local[each] for each in local if isinstance(results[each], Disposition)]
+            await self._quota_warnings.check(delivered, size_bytes)
+        return outcomes
+
+    def _record(
+        self,
+        logged: LoggedMessage,
+        outcome: AddressOutcome,
+        target: DeliveryTarget,
+        result: DeliveryResult,
+        *,
+        is_list: bool,
+    ) -> None:
+        """Log the result for one account, and add it to the outcome of the address."""
+        record = self._mail_log.record_delivery
+        address = outcome.address
+        account_id = target.account_id
+        if isinstance(result, Disposition):
+            record(logged, address, result.outcome, account=account_id, mailboxes=result.mailboxes)
+            outcome.accepted[target] = result
+        elif isinstance(result, Rejection):
+            # The reason is the user's own text, which does not belong in the log.
+            record(logged, address, "rejected", account=account_id)
+            if not is_list:  # One member of an alias cannot reject the message for the others.
+                outcome.record_failure(f"550 5.7.1 {result.reason}")
+        else:
+            reply = error_to_reply(result)
+            record(logged, address, classify_reply(reply), account=account_id, reply=reply)
+            outcome.record_failure(reply)
+
+    async def _forward(
+        self,
+        logged: LoggedMessage,
+        outcome: AddressOutcome,
+        message: ReceivedMessage,
+        forward: ExternalForward,
+    ) -> None:
+        failure = await self._forwarder.forward(message, forward)
+        if failure:
+            outcome.record_failure(failure)
+        else:
+            outcome.forwarded_count += len(forward.targets)
+        self._mail_log.record_delivery(
+            logged,
+            outcome.address,
+            classify_reply(failure) if failure else "redirected",
+            account=forward.account.account_id,
+            reply=failure,
+        )
+
+    async def _notify(
+        self,
+        envelope: DeliveryEnvelope,
+        outcome: AddressOutcome,
+        messages: Mapping[str, ReceivedMessage],
+        recipient: ResolvedRecipient,
+    ) -> None:
+        if self._notifier is None or not envelope.sender:
+            return
+        # Every attempt must choose the same account, which remembers the request id.
+        first = min(recipient.destinations)
+        message = messages[first.mailbox]
+        local = recipient.destinations[first]
+        try:
+            await self._notifier.notify(message, envelope.envelope_id, recipient.path, local)
+        except errors.MailraftError as error:
+            outcome.record_failure(error_to_reply(error))
+
+
+async def _derive_request_ids(
+    envelope: DeliveryEnvelope, header: ReceivedHeader, data: SpoolExtent
+) -> list[tuple[str, bytes]]:
+    """Return each address extension with the request id under which its copies are stored."""
+    extensions = {target.mailbox for each in envelope.recipients for target in each.destinations}
+    extensions.add("")  # Forwards derive their ids from this one.
+    if envelope.request_id is None:
+        time_s = header.find_stable_time_s()
+        return await identify_message(envelope.sender, data, time_s, extensions)
+    # The caller may have used the id itself in a recipient's account, such as for a Sent copy.
+    return [(each, derive_named_id(envelope.request_id, f"deliver {each}")) for each in extensions]
