@@ -104,11 +104,17 @@ def issue(folder: Path, requests: Sequence[CertificateRequest]) -> None:
     """Issue certificates, and create the CA first if there is none."""
     if not requests:
         return
-    authority.ensure(folder, ())
-    hosts = {each.name: each.hosts for each in authority.inspect(folder)}
+    is_new = authority.CA_NAME in authority.ensure(folder, ())
     for each in requests:
+        kept = authority.plan_restrictions(folder, each.name, each.role, is_new_authority=is_new)
         authority.issue(
-            folder, each.name, each.role, hosts=hosts.get(each.name, ()), accounts=each.accounts
+            folder,
+            each.name,
+            each.role,
+            hosts=kept.hosts,
+            accounts=each.accounts,
+            domains=kept.domains,
+            permissions=kept.permissions,
         )
 
 

@@ -267,7 +267,7 @@ class Dispatcher:
             plan: AttemptPlan,
         ) -> tuple[AsyncGenerator[Message, None], Message | None]:
             remaining_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
-            metadata = (*nodes.make_metadata(), *access.build_forwarding_metadata())
+            metadata = (*nodes.make_metadata(), *access.build_forwarding_metadata(method.path))
             node = nodes.pool.get_connection(plan.endpoint.address, streams=True)
             responses = node.stream(method, request, remaining_s, metadata)
             try:
@@ -412,7 +412,7 @@ class Dispatcher:
                 if level is None:
                     metadata = (
                         *nodes.make_metadata(),
-                        *access.build_forwarding_metadata(),
+                        *access.build_forwarding_metadata(small_call.method.path),
                         *tracing.build_metadata(),
                     )
                     with balancer.loads.measure_attempt(address, sampled=bool(call.hedge_key)):

@@ -19,12 +19,16 @@ from typing import Any, NamedTuple
 from mailraft.internal.v1 import pack_service_pb2
 from mailraft.v1 import batch_pb2, delivery_pb2, rights_pb2, session_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
-from mailraft.wire import errors, limits, method_policies, principals
+from mailraft.wire import errors, limits, method_policies
 from mailraft.wire.name_search import WEB_ACCOUNT
-from mailraft.wire.server import account_scope, role_limits
-from mailraft.wire.server.account_scope import AccountScope
+from mailraft.wire.server import account_scope, permissions, privileges, role_limits
+from mailraft.wire.server.account_scope import BATCH_ITEM_PATHS, AccountScope
+from mailraft.wire.server.permissions import Permission, Permissions
+from mailraft.wire.server.privileges import LIMITED_UNIT, Privileges
 
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
+# The value has the URIs of that principal's privileges, separated by spaces.
+PRIVILEGES_KEY = "x-mailraft-privileges"
 # With this key, a node has the role of a router for the methods in FORWARDABLE.
 FORWARDED_KEY = "x-mailraft-forwarded"
 
@@ -102,22 +106,27 @@ _WEB_SESSION_PATHS = (
     "/mailraft.v1.DocumentService/WriteDocuments",
     "/mailraft.v1.LoginService/RecordLogin",
 )
-# This table maps each request field of a batch item to the path of the corresponding RPC.
-_BATCH_ITEM_PATHS = {
-    field.name: path
-    for field in batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
+# The server that handles one of these RPCs must know the caller's privileges.
+_PATHS_WITH_PRIVILEGES = frozenset(
+    path
     for path, method in _METHODS.items()
-    if method.descriptor.input_type is field.message_type
-}
+    if method.policy.applies_scope or method.policy.route == MethodPolicy.ROUTE_GATEWAY
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """An authenticated caller: the role, common name and allowed accounts of its certificate."""
+    """An authenticated caller: the role, common name and privileges of its certificate."""
 
     role: Role
     name: str
     accounts: AccountScope = account_scope.ALL
+    permissions: Permissions = permissions.DEFAULT
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the caller lacks some accounts or some rights of its role."""
+        return self.accounts.is_limited or permissions.is_limited(self.permissions)
 
     def __str__(self) -> str:
         return f"{self.role}/{self.name}"
@@ -127,6 +136,8 @@ def parse_role(unit: str) -> Role | None:
     """Return the role for a certificate's organizational unit, or None if the unit is not a
     role.
     """
+    if unit == LIMITED_UNIT:
+        return Role.SERVICE
     try:
         return _OLD_NAMES.get(unit) or Role(unit)
     except ValueError:
@@ -146,31 +157,80 @@ def get_caller() -> Principal | None:
     return _caller.get()
 
 
+def get_scope() -> AccountScope:
+    """Return the accounts that the current caller may access."""
+    caller = _caller.get()
+    return account_scope.ALL if caller is None else caller.accounts
+
+
 def check_account(account_id: str) -> None:
     """Raise AccountNotAllowedError unless the current caller may access an account."""
+    get_scope().check(account_id)
+
+
+def has_permission(needed: Permission) -> bool:
+    """Return whether the current caller has a permission."""
+    caller = _caller.get()
+    return caller is None or permissions.includes(caller.permissions, needed)
+
+
+def require_permission(needed: Permission, action: str) -> None:
+    """Raise MethodNotAllowedError unless the current caller has a permission.
+
+    `action` is an infinitive for the error message, such as "forward a stored message".
+    """
     caller = _caller.get()
     if caller is not None:
-        caller.accounts.check(account_id)
+        permissions.require(caller.permissions, needed, action)
 
 
 def check_stream_request(request: Any) -> None:
-    """Apply check_account() to the account and the principal in a message of a client's stream."""
-    check_account(request.account_id)
-    if (principal := principals.find_principal(request)) is not None:
-        check_account(principal.account_id)
+    """Check a message of a client's stream against the current caller's privileges."""
+    caller = _caller.get()
+    if caller is not None:
+        caller.accounts.check_request(request)
+        permissions.check_request(caller.permissions, request)
 
 
-def build_forwarding_metadata() -> tuple[tuple[str, str], ...]:
-    """Return the metadata that names the current caller in a call that a router forwards.
+def build_forwarding_metadata(method: str) -> tuple[tuple[str, str], ...]:
+    """Return the metadata that names the current caller in a forwarded call with this gRPC path.
 
-    It is empty if there is no single caller, as in a batch that combines the calls of several.
+    It is empty if there is no single caller, as in a batch that combines the calls of several. It
+    includes the caller's privileges unless this server has enforced them completely.
     """
     caller = _caller.get()
-    return () if caller is None else ((PRINCIPAL_KEY, str(caller)),)
+    if caller is None:
+        return ()
+    granted = Privileges(caller.accounts, caller.permissions)
+    if method not in _PATHS_WITH_PRIVILEGES or granted == Privileges():
+        return ((PRINCIPAL_KEY, str(caller)),)
+    encoded = " ".join(granted.to_uris())
+    if len(encoded) > privileges.ENCODED_MAX_BYTES:
+        raise errors.MethodNotAllowedError(
+            f"the account patterns of the certificate are too long to forward {method}"
+        )
+    # An older node ignores PRIVILEGES_KEY, but refuses this unit.
+    unit = LIMITED_UNIT if caller.is_limited else caller.role
+    return ((PRINCIPAL_KEY, f"{unit}/{caller.name}"), (PRIVILEGES_KEY, encoded))
+
+
+def _parse_forwarded_caller(value: str, metadata: Sequence[tuple[str, str | bytes]]) -> Principal:
+    unit, _, name = value.partition("/")
+    role = parse_role(unit)
+    if role is None:
+        raise errors.MethodNotAllowedError(f"{PRINCIPAL_KEY} has an unknown role")
+    uris = [uri for key, each in metadata if key == PRIVILEGES_KEY for uri in str(each).split()]
+    if not uris and unit != LIMITED_UNIT:
+        return Principal(role, name)
+    try:
+        granted = privileges.parse(unit, uris)
+    except ValueError as error:
+        raise errors.MethodNotAllowedError(f"{PRIVILEGES_KEY} is invalid: {error}") from None
+    return Principal(role, name, granted.accounts, granted.permissions)
 
 
 # This matches an OU in an RFC 4514 subject, in which a comma within a value is escaped.
-_UNIT = re.compile(r"(?:^|(?<!\\),)OU=([a-z]+)(?=,|$)")
+_UNIT = re.compile(rf"(?:^|(?<!\\),)OU=([a-z]+|{LIMITED_UNIT})(?=,|$)")
 
 
 def authenticate(context: Any) -> Principal | None:
@@ -222,16 +282,16 @@ def _build_principal(
             "the certificate needs one mailraft role (OU) and one name (CN)"
         )
     try:
-        limited_to = account_scope.from_uris([each.decode() for each in raw_uris])
-    except ValueError:
+        granted = privileges.parse(units[0], [each.decode() for each in raw_uris])
+    except ValueError as error:
         raise errors.CredentialsInvalidError(
-            "the certificate has invalid account patterns"
+            f"the certificate has invalid account patterns, domains or permissions: {error}"
         ) from None
-    if limited_to.is_limited and role is not Role.SERVICE:
+    if granted.accounts.is_limited and role is not Role.SERVICE:
         raise errors.CredentialsInvalidError(
             "only a service certificate can be limited to accounts"
         )
-    return Principal(role, names[0], limited_to)
+    return Principal(role, names[0], granted.accounts, granted.permissions)
 
 
 def authorize_method(
@@ -252,13 +312,10 @@ def authorize_method(
             raise errors.MethodNotAllowedError(
                 f"{PRINCIPAL_KEY} may be set only by a router, and only once"
             )
-        unit, _, name = str(forwarded[0]).partition("/")
-        role = parse_role(unit)
-        if role is None:
-            raise errors.MethodNotAllowedError(f"{PRINCIPAL_KEY} has an unknown role")
-        caller = Principal(role, name)
+        caller = _parse_forwarded_caller(str(forwarded[0]), metadata)
     if caller.role not in TABLE.get(method, ()):
         raise errors.MethodNotAllowedError(f"the role {caller.role} may not call {method}")
+    permissions.check_method(caller.permissions, method)
     return caller
 
 
@@ -281,7 +338,7 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
     calls = [(method, request)]
     if isinstance(request, batch_pb2.ExecuteRequest):
         calls = [
-            (_BATCH_ITEM_PATHS[field], getattr(item, field))
+            (BATCH_ITEM_PATHS[field], getattr(item, field))
             for item in request.items
             if (field := item.WhichOneof("request")) is not None
         ]

@@ -1,48 +1,89 @@
-"""Restricts a caller to the accounts that match the patterns in its certificate.
+"""Restricts a caller to the accounts that match the domains and patterns in its certificate.
 
 A pattern is an account ID with at most one `*`, which matches any text, including none. Patterns
 are stored as URIs in the certificate's subject alternative names, such as
-`mailraft:accounts/team-*`. A certificate without patterns allows all accounts. This module performs
-no I/O. With a single `*`, matching takes only two comparisons.
+`mailraft:accounts/team-*`. A domain matches in any letter case and in both of its encodings, and
+excludes its subdomains. A certificate without patterns and domains allows all accounts. This module
+performs no I/O. With a single `*`, matching takes only two comparisons.
 
-The first server that receives a call checks the patterns, and a node behind a router does not check
-them again.
+The first server that receives a call checks the accounts that it names, and a node behind a router
+does not check them again. Only a call whose handler needs the scope is forwarded together with it.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
-from mailraft.v1 import batch_pb2, delivery_pb2, document_pb2, login_pb2
-from mailraft.wire import errors, limits, method_policies, principals, queued_mail, rights
+from mailraft.v1 import batch_pb2, delivery_pb2, login_pb2
+from mailraft.wire import (
+    errors,
+    limits,
+    method_policies,
+    name_search,
+    principals,
+    queued_mail,
+    rights,
+)
+from mailraft.wire.addresses import DOMAIN_MAX_LENGTH, ascii_domain
+from mailraft.wire.server import permissions
+from mailraft.wire.server.permissions import Permissions
 
 URI_PREFIX = "mailraft:accounts/"
 PATTERNS_MAX = 64
+DOMAINS_MAX = 64
+_NAME_MAX_LENGTH = 4_096
+_DOMAIN = re.compile(r"[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
+_METHODS = method_policies.load_methods(method_policies.PUBLIC_PACKAGE)
 # A certificate that is limited to certain accounts may call these RPCs, which name no account.
 _ACCOUNT_INDEPENDENT_PATHS = frozenset(
-    path
-    for path, method in method_policies.load_methods(method_policies.PUBLIC_PACKAGE).items()
-    if method.policy.account_independent
+    path for path, method in _METHODS.items() if method.policy.account_independent
 )
+# The handlers of these RPCs confine the call to the caller's scope.
+SCOPED_PATHS = frozenset(path for path, method in _METHODS.items() if method.policy.applies_scope)
+# Release 0.6.0 denied these requests to a certificate with patterns, which must gain no rights.
+CLOSED_TO_PLAIN_PATTERNS = frozenset(
+    {
+        "ListAccountsRequest",
+        "ListAliasesRequest",
+        "LookUpNameRequest",
+        "SearchNamesRequest",
+        "WatchShardRequest",
+    }
+)
+# This table maps each request field of a batch item to the path of the corresponding RPC.
+BATCH_ITEM_PATHS = {
+    field.name: path
+    for field in batch_pb2.BatchItem.DESCRIPTOR.oneofs_by_name["request"].fields
+    for path, method in _METHODS.items()
+    if method.descriptor.input_type is field.message_type
+}
 
 Item = TypeVar("Item")
 
 
 @dataclass(frozen=True, slots=True)
 class AccountScope:
-    """The set of accounts that match one of the patterns, or all accounts if there are none."""
+    """The accounts that match a pattern or are in a domain, or all if there is neither."""
 
     patterns: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()  # These are in lower-case ASCII.
 
     @property
     def is_limited(self) -> bool:
-        return bool(self.patterns)
+        return bool(self.patterns or self.domains)
 
     def __contains__(self, account_id: str) -> bool:
-        return not self.patterns or any(_matches(each, account_id) for each in self.patterns)
+        if not self.is_limited or any(_matches(each, account_id) for each in self.patterns):
+            return True
+        # The request has not been validated yet, and the conversions of domains are cached.
+        if not self.domains or len(account_id) > _NAME_MAX_LENGTH:
+            return False
+        return name_search.get_domain(account_id) in self.domains
 
     def check(self, account_id: str) -> None:
         """Raise AccountNotAllowedError if an account is not in this scope.
@@ -84,13 +125,24 @@ def validate_pattern(pattern: str) -> str:
     return pattern
 
 
+def normalize_domains(domains: Iterable[str]) -> tuple[str, ...]:
+    """Return distinct domains in lower-case ASCII. Raise ValueError if they are invalid."""
+    normalized = tuple(dict.fromkeys(map(ascii_domain, domains)))
+    if len(normalized) > DOMAINS_MAX:
+        raise ValueError(f"a certificate can have at most {DOMAINS_MAX} domains")
+    for domain in normalized:
+        if len(domain) > DOMAIN_MAX_LENGTH or not _DOMAIN.fullmatch(domain):
+            raise ValueError(f"{domain!r} is not a domain name")
+    return normalized
+
+
 def to_uri(pattern: str) -> str:
     """Encode an account pattern as a URI for a certificate. Raise ValueError if it is invalid."""
     return URI_PREFIX + quote(validate_pattern(pattern), safe="*@")
 
 
 def from_uris(uris: Iterable[str]) -> AccountScope:
-    """Return the account scope that a certificate's URIs define.
+    """Return the scope of the account patterns among a certificate's URIs.
 
     Other URIs are ignored.
 
@@ -109,7 +161,7 @@ def from_uris(uris: Iterable[str]) -> AccountScope:
 
 @dataclass(frozen=True, slots=True)
 class FilteredRequest:
-    """A request from which the items for forbidden accounts have been removed.
+    """A request from which the forbidden items have been removed.
 
     `merge_denials` takes the handler's response and inserts an error for each removed item. If no
     item remains, `request` is None and `merge_denials(None)` builds the entire response.
@@ -120,17 +172,21 @@ class FilteredRequest:
     merge_denials: Callable[[Any], Any]
 
 
-def filter_request(method: str, request: Any, accounts: AccountScope) -> FilteredRequest:
-    """Remove the parts of a request that concern accounts outside the caller's scope.
+def filter_request(
+    method: str, request: Any, accounts: AccountScope, granted: Permissions = permissions.DEFAULT
+) -> FilteredRequest:
+    """Remove the parts of a request that the caller's scope or permissions forbid.
 
     In deliveries and batches, which may combine unrelated calls, only the forbidden items are
-    denied. Any other request for a forbidden account raises AccountNotAllowedError.
+    denied. Any other forbidden request raises AccountNotAllowedError or MethodNotAllowedError.
     """
     if isinstance(request, delivery_pb2.DeliverMessagesRequest):
         return _filter_deliveries(request, accounts)
     if isinstance(request, batch_pb2.ExecuteRequest):
-        return _filter_batch_items(request, accounts)
-    _check(method, request, accounts)
+        return _filter_batch_items(request, accounts, granted)
+    _check(method, request, accounts, granted)
+    if isinstance(request, login_pb2.LookUpNameRequest):
+        return FilteredRequest(request, 0, partial(_hide_other_names, request, accounts))
     return FilteredRequest(request, 0, _identity)
 
 
@@ -138,23 +194,67 @@ def _identity(response: Any) -> Any:
     return response
 
 
-def _check(method: str, request: Any, accounts: AccountScope) -> None:
-    account_id = getattr(request, "account_id", None)
-    # The spellings of a name are the names of other accounts.
-    if account_id is not None and not isinstance(request, login_pb2.LookUpNameRequest):
+def _check(method: str, request: Any, accounts: AccountScope, granted: Permissions) -> None:
+    permissions.check_request(granted, request)
+    if not accounts.is_limited:
+        return
+    if not (accounts.domains or granted) and request.DESCRIPTOR.name in CLOSED_TO_PLAIN_PATTERNS:
+        raise errors.AccountNotAllowedError(
+            f"{method} covers all accounts, but the certificate is limited to some accounts: "
+            "issue it with --permissions or --domains to use the call within its scope"
+        )
+    if isinstance(request, login_pb2.LookUpNameRequest):
+        _check_lookup(request, accounts)
+    elif hasattr(request, "account_id"):
         accounts.check_request(request)
-        if accounts.is_limited:
-            _restrict_queue_entries(request)
+        _restrict_queue_entries(request)
+        _refuse_domain_rename(request, accounts)
+    elif method in SCOPED_PATHS:
+        if (principal := principals.find_principal(request)) is not None:
+            accounts.check(principal.account_id)
     elif method not in _ACCOUNT_INDEPENDENT_PATHS and not method.startswith("/grpc."):
         raise errors.AccountNotAllowedError(
             f"{method} covers all accounts, but the certificate is limited to some accounts"
         )
 
 
+def _check_lookup(request: login_pb2.LookUpNameRequest, accounts: AccountScope) -> None:
+    """Allow the lookup of an address in the scope, although its local part may be outside it."""
+    options = request.read_options
+    # The failure of such a condition would reveal the account that is named like the local part.
+    is_conditional = options.incarnation or options.min_state or options.HasField("principal")
+    if is_conditional or request.address not in accounts:
+        accounts.check_request(request)
+
+
+def _hide_other_names(
+    request: login_pb2.LookUpNameRequest,
+    accounts: AccountScope,
+    response: login_pb2.LookUpNameResponse,
+) -> login_pb2.LookUpNameResponse:
+    """Remove from a response everything about the names outside the scope, and return it."""
+    if request.account_id not in accounts:
+        response.ClearField("owner")
+        response.ClearField("state")
+        response.ClearField("deleted_time_ms")
+    for spellings in (response.name_spellings, response.address_spellings):
+        spellings[:] = [each for each in spellings if each in accounts]
+    return response
+
+
+def _refuse_domain_rename(request: Any, accounts: AccountScope) -> None:
+    """Refuse to change the alias that records a rename, which also affects the other domain."""
+    is_change = isinstance(request, login_pb2.SetAliasRequest | login_pb2.DeleteAliasRequest)
+    is_intent = request.account_id.startswith(f"{name_search.DOMAIN_INTENT_USER}@")
+    if accounts.domains and is_change and is_intent:
+        raise errors.AccountNotAllowedError(
+            "a certificate that is limited to domains cannot rename a domain"
+        )
+
+
 def _restrict_queue_entries(request: Any) -> None:
     """Refuse or mark the queue entries through which a gateway could act for another account."""
-    is_write = isinstance(request, document_pb2.WriteDocumentsRequest)
-    changes = request.changes if is_write else getattr(request, "document_changes", ())
+    changes = permissions.list_document_changes(request)
     if any(each.name.startswith(rights.MOVE_PREFIX) for each in changes):
         raise errors.AccountNotAllowedError(
             f"the documents in {rights.MOVE_PREFIX} affect other accounts, but the certificate is "
@@ -219,17 +319,17 @@ def _merge_recipient_results(
 
 
 def _filter_batch_items(
-    request: batch_pb2.ExecuteRequest, accounts: AccountScope
+    request: batch_pb2.ExecuteRequest, accounts: AccountScope, granted: Permissions
 ) -> FilteredRequest:
-    allowed = [_is_item_allowed(item, accounts) for item in request.items]
+    denials = [_find_item_denial(item, accounts, granted) for item in request.items]
+    allowed = [each is None for each in denials]
     denied_count = allowed.count(False)
-    if not denied_count:
+    if not denied_count and not any(item.HasField("look_up_name") for item in request.items):
         return FilteredRequest(request, 0, _identity)
     filtered = batch_pb2.ExecuteRequest()
     filtered.CopyFrom(request)
     del filtered.items[:]
     filtered.items.extend(_select_allowed(request.items, allowed))
-    error = errors.AccountNotAllowedError("the certificate does not allow access to this account")
 
     def merge_denials(response: Any) -> batch_pb2.ExecuteResponse:
         parsed = batch_pb2.ExecuteResponse()
@@ -238,32 +338,37 @@ def _filter_batch_items(
             parsed.MergeFromString(response.SerializeToString())
         results = iter(parsed.results)
         merged = batch_pb2.ExecuteResponse()
-        for is_allowed in allowed:
-            if is_allowed:
-                merged.results.append(next(results))
-            else:
-                merged.results.add(error=error.to_status())
+        for item, denial in zip(request.items, denials, strict=True):
+            if denial is not None:
+                merged.results.add(error=denial.to_status())
+                continue
+            result = next(results)
+            if result.HasField("look_up_name"):
+                _hide_other_names(item.look_up_name, accounts, result.look_up_name)
+            merged.results.append(result)
         return merged
 
     return FilteredRequest(filtered if filtered.items else None, denied_count, merge_denials)
 
 
-def _is_item_allowed(item: batch_pb2.BatchItem, accounts: AccountScope) -> bool:
+def _find_item_denial(
+    item: batch_pb2.BatchItem, accounts: AccountScope, granted: Permissions
+) -> errors.PermissionDeniedError | None:
     field = item.WhichOneof("request")
     if field is None:
-        return True  # The handler reports the empty item as an error.
+        return None  # The handler reports the empty item as an error.
     inner = getattr(item, field)
-    if isinstance(inner, delivery_pb2.DeliverMessagesRequest):
-        return all(
-            each.account_id in accounts
-            for delivery in inner.deliveries
-            for each in delivery.recipients
-        )
     try:
-        _check("", inner, accounts)
-    except errors.AccountNotAllowedError:
-        return False
-    return True
+        permissions.check_method(granted, BATCH_ITEM_PATHS[field])
+        if isinstance(inner, delivery_pb2.DeliverMessagesRequest):
+            for delivery in inner.deliveries:
+                for recipient in delivery.recipients:
+                    accounts.check(recipient.account_id)
+        else:
+            _check(BATCH_ITEM_PATHS[field], inner, accounts, granted)
+    except errors.PermissionDeniedError as error:
+        return error.with_traceback(None)
+    return None
 
 
 def _select_allowed(items: Iterable[Item], allowed: Sequence[bool]) -> list[Item]:

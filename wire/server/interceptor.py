@@ -62,7 +62,7 @@ MergeDenials = Callable[[Any], Any]
 
 
 class Interceptor(_Interceptor):
-    """Admits the calls that the access table, the certificate's accounts and the rate limits allow.
+    """Admits the calls that the access table, the certificate's limits and the rate limits allow.
 
     `record` receives the entries for the audit log. The `on_call_end` observers receive every call
     when it ends, including rejected calls, and the `on_stream_start` observers receive each stream
@@ -252,7 +252,7 @@ class _InterceptedMethod:
             audited = access.authorize_request(self._path, caller, request)
             _charge_items(callers, usage, request)
             merge_denials = None
-            if caller is not None and caller.accounts.is_limited and request is not raw:
+            if caller is not None and caller.is_limited and request is not raw:
                 request, merge_denials = self._filter_request(request, caller, context)
                 audited = access.authorize_request(self._path, caller, request)
             for each in audited:
@@ -328,12 +328,9 @@ class _InterceptedMethod:
     def _filter_request(
         self, request: Any, caller: Principal, context: Any
     ) -> tuple[Any, MergeDenials]:
-        filtered = filter_request(self._path, request, caller.accounts)
+        filtered = filter_request(self._path, request, caller.accounts, caller.permissions)
         if filtered.denied_count:
-            reason = (
-                f"denied {filtered.denied_count} items for accounts that the certificate does "
-                "not allow"
-            )
+            reason = f"denied {filtered.denied_count} items that the certificate does not allow"
             self._record(request, caller, context, reason)
         return filtered.request, filtered.merge_denials
 

@@ -98,6 +98,26 @@ def issue(
             show_default="all",
         ),
     ] = [],  # noqa: B006  # as above
+    domains: Annotated[
+        list[str],
+        typer.Option(
+            "--domains",
+            metavar="LIST",
+            help="Restrict a service to the accounts and aliases of these domains, separated by "
+            "commas, and to those of --accounts.",
+            show_default="all",
+        ),
+    ] = [],  # noqa: B006  # as above
+    permissions: Annotated[
+        list[str],
+        typer.Option(
+            "--permissions",
+            metavar="LIST",
+            help="What a service may do, separated by commas: read, modify, deliver, send, login, "
+            "provision; or all.",
+            show_default="all but send",
+        ),
+    ] = [],  # noqa: B006  # as above
     valid_days: Annotated[
         float,
         typer.Option(
@@ -115,15 +135,30 @@ def issue(
     Example: mailraft certs issue imap-1 --role gateway --dir certs
 
     Example: mailraft certs issue team --accounts 'team-*' --dir certs
+
+    Example: mailraft certs issue indexer --permissions read --domains example.org
     """
     if not valid_days:
         raise typer.BadParameter("--valid-for must be greater than 0")
     lasts = dt.timedelta(days=valid_days)
     with report_errors(output):
         authority.issue(
-            folder, name, role, hosts=host, accounts=accounts, lasts=lasts, dry_run=dry_run
+            folder,
+            name,
+            role,
+            hosts=host,
+            accounts=accounts,
+            domains=_split_lists(domains),
+            permissions=_split_lists(permissions),
+            lasts=lasts,
+            dry_run=dry_run,
         )
     _print_created(folder, [name], output, dry_run=dry_run)
+
+
+def _split_lists(values: list[str]) -> list[str]:
+    # An empty item is kept and later rejected, because an empty list would lift the limit.
+    return [item.strip() for value in values for item in value.split(",")]
 
 
 @app.command()
@@ -176,7 +211,7 @@ def _print_created(directory: Path, created: list[str], output: Output, *, dry_r
 
 @app.command("list")
 def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Output.TABLE) -> None:
-    """List the certificates and the days until they expire.
+    """List the certificates, their limits and the days until they expire.
 
     Example: mailraft certs list --dir certs
     """
@@ -189,6 +224,8 @@ def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Ou
             "role": each.role,
             "hosts": list(each.hosts),
             "accounts": list(each.accounts),
+            "domains": list(each.domains),
+            "permissions": list(each.permissions),
             "not_after": each.not_after.isoformat(),
             "days_left": each.days_left(now),
             "sha256": each.sha256,
@@ -201,10 +238,16 @@ def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Ou
             each.role,
             each.days_left(now),
             each.sha256[:16],
-            ",".join(each.accounts)
+            ",".join((*each.accounts, *(f"@{domain}" for domain in each.domains)))
             or "all" * (each.role in (Role.SERVICE, Role.GATEWAY, Role.WEB)),
             ",".join(each.hosts),
+            ",".join(each.permissions),
         )
         for each in certificates
     ]
-    emit(output, documents, ("NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"), rows)
+    emit(
+        output,
+        documents,
+        ("NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS", "PERMISSIONS"),
+        rows,
+    )

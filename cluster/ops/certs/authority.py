@@ -28,8 +28,12 @@ from mailraft.cluster.errors import CertificateError
 from mailraft.cluster.ops.certs.signatures import check_chain
 from mailraft.common import file_status, private_files
 from mailraft.common.private_files import check_writable
+from mailraft.wire.server import privileges
 from mailraft.wire.server.access import Role, parse_role
-from mailraft.wire.server.account_scope import PATTERNS_MAX, from_uris, to_uri
+from mailraft.wire.server.account_scope import PATTERNS_MAX, AccountScope, normalize_domains
+from mailraft.wire.server.permissions import Permission, list_names
+from mailraft.wire.server.permissions import parse as parse_permissions
+from mailraft.wire.server.privileges import LIMITED_UNIT, Privileges
 
 CA_NAME = "ca"
 _NEXT = "ca-next"  # A new CA that is already trusted but has not signed anything yet.
@@ -52,6 +56,9 @@ _STANDARD_CERTIFICATES = {
     "gateway": Role.GATEWAY,
     "web": Role.WEB,
 }
+# The commands and the Python client use these by default. They may send if they are created
+# together with the CA, so that a renewal never adds that right.
+_SENDING_CERTIFICATES = (("client", Role.SERVICE), ("admin", Role.OPERATOR))
 # Certificates are valid for these hosts, so that a single-machine cluster needs no configuration.
 DEFAULT_HOSTS = ("localhost", "127.0.0.1", "::1", "mailraft")
 # A gateway serves its metrics over TLS. Its certificate is valid only for this name, because with
@@ -71,9 +78,26 @@ class CertificateInfo:
     not_after: dt.datetime
     sha256: str
     short_lifetime: dt.timedelta | None = None  # This is set if it is below CERTIFICATE_DAYS.
+    domains: tuple[str, ...] = ()
+    permissions: tuple[str, ...] = ()  # If empty, it has the rights of its role, but cannot send.
 
     def days_left(self, now: dt.datetime) -> int:
         return (self.not_after - now).days
+
+
+@dataclass(frozen=True, slots=True)
+class Restrictions:
+    """The properties that a certificate keeps when it is renewed."""
+
+    hosts: tuple[str, ...] = ()
+    accounts: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()
+    permissions: tuple[str, ...] = ()
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the certificate lacks some accounts or some rights of its role."""
+        return bool(self.accounts or self.domains or set(self.permissions) - {Permission.ALL})
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +121,7 @@ def ensure(
     """Create the CA and any missing or unusable certificates, and return the names of those
     created.
 
-    A reissued certificate keeps its hosts and its account restrictions.
+    A reissued certificate keeps its hosts, account patterns, domains and permissions.
 
     Args:
         folder: The certificate directory. It is created with mode 0700 if it is missing.
@@ -107,7 +131,7 @@ def ensure(
 
     Raises:
         CertificateError: The CA files are damaged or do not match, or a certificate that is
-            restricted to accounts would get a role that cannot be restricted.
+            restricted would get a role that cannot be restricted.
     """
     if not dry_run:
         private_files.make_directory(folder)
@@ -133,10 +157,11 @@ def ensure(
             role = read_role(folder, name) or role
         if _is_usable(folder, name, role, hosts, authority):
             continue
-        kept_hosts, accounts = _read_restrictions(folder, name)
-        if accounts and role is not Role.SERVICE:
+        kept = plan_restrictions(folder, name, role, is_new_authority=CA_NAME in created)
+        if kept.is_limited and role is not Role.SERVICE:
+            kind = "accounts" if kept.accounts or kept.domains else "permissions"
             raise CertificateError(
-                f"{folder}/{name}.pem is restricted to accounts, but {name} must have the "
+                f"{folder}/{name}.pem is restricted to {kind}, but {name} must have the "
                 f"role {role}, which cannot be restricted",
                 "issue the restricted certificate under another name, and remove this one",
             )
@@ -145,7 +170,14 @@ def ensure(
                 _parse_alternative_name(host)
         else:
             issue(
-                folder, name, role, hosts=[*kept_hosts, *hosts], accounts=accounts, dry_run=dry_run
+                folder,
+                name,
+                role,
+                hosts=[*kept.hosts, *hosts],
+                accounts=kept.accounts,
+                domains=kept.domains,
+                permissions=kept.permissions,
+                dry_run=dry_run,
             )
         created.append(name)
     return created
@@ -157,16 +189,20 @@ def read_role(folder: Path, name: str) -> Role | None:
     return parse_role(_read_info(path).role) if file_status.is_file(path) else None
 
 
-def _read_restrictions(directory: Path, name: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the hosts and account patterns of an existing certificate.
+def plan_restrictions(
+    directory: Path, name: str, role: Role, *, is_new_authority: bool
+) -> Restrictions:
+    """Return the hosts and privileges of an existing certificate, or the defaults for a new one.
 
     If a replacement of the certificate was interrupted, they are read from its backup file.
     """
     for path in (directory / f"{name}.pem", directory / f"{name}.pem{_BACKUP_SUFFIX}"):
         if file_status.exists(path):
             info = _read_info(path)
-            return info.hosts, info.accounts
-    return (), ()
+            return Restrictions(info.hosts, info.accounts, info.domains, info.permissions)
+    if is_new_authority and (name, role) in _SENDING_CERTIFICATES:
+        return Restrictions(permissions=(Permission.ALL,))
+    return Restrictions()
 
 
 def issue(
@@ -176,6 +212,8 @@ def issue(
     *,
     hosts: Sequence[str] = (),
     accounts: Sequence[str] = (),
+    domains: Sequence[str] = (),
+    permissions: Sequence[str] = (),
     lasts: dt.timedelta | None = None,
     into: Path | None = None,
     dry_run: bool = False,
@@ -188,27 +226,18 @@ def issue(
         role: The role that determines which methods it may call.
         hosts: Additional host names and addresses for which it is valid.
         accounts: The account patterns that a service is restricted to (see
-            mailraft.wire.server.account_scope); empty means all accounts.
+            mailraft.wire.server.account_scope). Without patterns and domains, it has all accounts.
+        domains: The domains whose accounts a service may access, besides those of the patterns.
+        permissions: The kinds of work that a service is restricted to. If there are none, the
+            certificate has the rights of its role, but cannot send.
         lasts: The validity period from now; CERTIFICATE_DAYS by default.
         into: The directory to write to; `folder` by default.
         dry_run: Whether to run the checks without writing anything.
 
     Raises:
-        CertificateError: The CA is missing or damaged, or the name or a pattern is invalid.
+        CertificateError: The CA is missing or damaged, or the name or a limit is invalid.
     """
-    if accounts and role is not Role.SERVICE:
-        raise CertificateError(
-            f"a certificate with the role {role} cannot be restricted to accounts",
-            "omit --accounts",
-        )
-    if len(accounts) > PATTERNS_MAX:
-        raise CertificateError(
-            f"more than {PATTERNS_MAX} account patterns", "combine some of them with *"
-        )
-    try:
-        uris = [to_uri(pattern) for pattern in dict.fromkeys(accounts)]
-    except ValueError as error:
-        raise CertificateError(str(error), "for example: --accounts 'team-*'") from None
+    granted = _build_privileges(role, accounts, domains, permissions)
     if not _NAME.fullmatch(name) or name in (CA_NAME, _NEXT):
         raise CertificateError(
             f"{name!r} is not a valid certificate name",
@@ -219,9 +248,10 @@ def issue(
     hosts = _FRONTEND_HOSTS.get(role, (*DEFAULT_HOSTS, *hosts))
     alternatives = [
         *(_parse_alternative_name(host) for host in dict.fromkeys(hosts)),
-        *(x509.UniformResourceIdentifier(uri) for uri in uris),
+        *(x509.UniformResourceIdentifier(uri) for uri in granted.to_uris()),
     ]
-    identity = _make_identity(name, role, alternatives, authority, lasts)
+    unit = LIMITED_UNIT if granted.needs_limited_unit else role.value
+    identity = _make_identity(_build_name(name, unit), role, alternatives, authority, lasts)
     if dry_run:
         check_writable(into or folder, create=True)
     else:
@@ -229,11 +259,44 @@ def issue(
     return into or folder
 
 
+def _build_privileges(
+    role: Role, accounts: Sequence[str], domains: Sequence[str], permissions: Sequence[str]
+) -> Privileges:
+    """Validate the limits of a new certificate. Raises CertificateError."""
+    if len(accounts) > PATTERNS_MAX:
+        raise CertificateError(
+            f"more than {PATTERNS_MAX} account patterns", "combine some of them with *"
+        )
+    try:
+        scope = AccountScope(tuple(dict.fromkeys(accounts)), normalize_domains(domains))
+        granted = Privileges(scope, parse_permissions(permissions))
+        size_bytes = len(" ".join(granted.to_uris()))
+    except ValueError as error:
+        example = "--accounts 'team-*' --domains example.org --permissions read,send"
+        raise CertificateError(str(error), f"for example: {example}") from None
+    is_sending_operator = role is Role.OPERATOR and granted.permissions == {Permission.ALL}
+    options = {"accounts": accounts, "domains": domains}
+    if not is_sending_operator:
+        options["permissions"] = permissions
+    for option, values in options.items():
+        if values and role is not Role.SERVICE:
+            raise CertificateError(
+                f"a certificate with the role {role} cannot be restricted to {option}",
+                f"omit --{option}",
+            )
+    if (domains or permissions) and size_bytes > privileges.ENCODED_MAX_BYTES:
+        raise CertificateError(
+            f"the limits take {size_bytes} bytes, but at most {privileges.ENCODED_MAX_BYTES} fit",
+            "divide the domains and patterns among several certificates",
+        )
+    return granted
+
+
 def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
     """Reissue every certificate in a directory with a new key, and return their names.
 
-    Roles, hosts, account restrictions and short lifetimes are kept. Raises CertificateError if the
-    CA is missing or a file is damaged.
+    Roles, hosts, account patterns, domains, permissions and short lifetimes are kept. Raises
+    CertificateError if the CA is missing or a file is damaged.
     """
     _load_authority(folder)
     if not dry_run:
@@ -251,6 +314,8 @@ def rotate(folder: Path, *, dry_run: bool = False) -> list[str]:
                 role,
                 hosts=info.hosts,
                 accounts=info.accounts,
+                domains=info.domains,
+                permissions=info.permissions,
                 lasts=info.short_lifetime,
             )
         created.append(info.name)
@@ -374,11 +439,18 @@ def _read_info(path: Path) -> CertificateInfo:
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
     lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc - BACKDATE
     is_short_lived = dt.timedelta() < lifetime < dt.timedelta(days=CERTIFICATE_DAYS)
+    unit = str(units[0].value) if units else "authority"
+    try:
+        granted = privileges.parse(unit, _get_uris(certificate))
+    except ValueError as error:
+        raise CertificateError(f"{path} has invalid limits: {error}", "issue it again") from None
     return CertificateInfo(
         name=path.stem,
-        role=str(units[0].value) if units else "authority",
+        role=Role.SERVICE.value if unit == LIMITED_UNIT else unit,
         hosts=_get_hosts(certificate),
-        accounts=from_uris(_get_uris(certificate)).patterns,
+        accounts=granted.accounts.patterns,
+        domains=granted.accounts.domains,
+        permissions=tuple(list_names(granted.permissions)),
         not_after=certificate.not_valid_after_utc,
         sha256=certificate.fingerprint(hashes.SHA256()).hex(),
         short_lifetime=lifetime if is_short_lived else None,
@@ -490,10 +562,10 @@ def _load_certificate(path: Path) -> x509.Certificate:
         raise CertificateError(f"{path} is not a certificate: {error}", "remove it") from error
 
 
-def _build_name(common_name: str, role: Role | None) -> x509.Name:
+def _build_name(common_name: str, unit: str | None) -> x509.Name:
     parts = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, "mailraft")]
-    if role is not None:
-        parts.append(x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role.value))
+    if unit is not None:
+        parts.append(x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, unit))
     return x509.Name([*parts, x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
@@ -540,7 +612,7 @@ def _make_authority() -> _Identity:
 
 
 def _make_identity(
-    name: str,
+    subject: x509.Name,
     role: Role,
     alternatives: Sequence[x509.GeneralName],
     authority: _Identity,
@@ -553,7 +625,7 @@ def _make_identity(
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)
     issuer = authority.certificate
     certificate = (
-        _start_certificate(_build_name(name, role), issuer.subject, key, lifetime)
+        _start_certificate(subject, issuer.subject, key, lifetime)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_build_key_usage(authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
