@@ -25,24 +25,19 @@ from mailraft.gateway.common.stream import (
     LineTooLongError,
     ProtocolStream,
 )
-from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.delivery.call_groups import CallGroups
 from mailraft.gateway.delivery.envelope import EnvelopePath, parse_path
 from mailraft.gateway.delivery.header import QUEUE_ID_PATTERN, ReceivedHeader
 from mailraft.gateway.delivery.notifications import SuccessNotifier
 from mailraft.gateway.delivery.recipients import ResolvedRecipient
 from mailraft.gateway.delivery.replies import (
-    DELIVERED,
     REPLY_MAX_BYTES,
     TOO_LARGE,
     UNKNOWN_USER,
     append_id,
-    classify_reply,
     error_to_reply,
 )
 from mailraft.gateway.delivery.service import DeliveryEnvelope, LocalDelivery
-from mailraft.gateway.delivery.storing import Deliverer, DeliveryResult, identify_message
-from mailraft.gateway.filtering.plan import Disposition, ReceivedMessage, Rejection
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.mailboxes.defaults import DefaultMailboxes
 from mailraft.gateway.maillog.writer import LoggedMessage, MailLog
