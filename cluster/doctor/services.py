@@ -13,16 +13,16 @@ from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.settings import GatewaySettings, WebSettings
 from mailraft.cluster.process.settings.gateway.logins import LoginBackendSettings
+from mailraft.cluster.process.smtp_relay import load_smtp_relay
 from mailraft.gateway.auth.authenticator import Authenticator, BackendUnavailableError
+from mailraft.gateway.queue.handler import ServiceAccessError, ServiceDownError
 
 
 def check_services(host: DiagnosedHost) -> Iterator[Finding]:
     for gateway in host.select(GatewaySettings):
         yield from asyncio.run(_check_login_backends(gateway))
-        if relay := gateway.settings.smtp_relay:
-            yield _check_server(
-                gateway, "smtp_relay", relay, "redirects and automatic replies wait"
-            )
+        if gateway.settings.smtp_relay:
+            yield _check_relay(gateway)
         if url := gateway.settings.rspamd_url:
             yield _check_server(gateway, "rspamd_url", _get_address(url), "spam lessons wait")
     for web in host.select(WebSettings):
@@ -52,6 +52,29 @@ async def _check_backend(process: Process[LoginBackendSettings], backend: Authen
     finally:
         await backend.close()
     return Finding.ok(process.name, f"the login back end {backend.name} responds")
+
+
+def _check_relay(gateway: Process[GatewaySettings]) -> Finding:
+    """Open an SMTP session as the gateway does, including TLS and the login, but send no mail."""
+    address = gateway.settings.smtp_relay
+    try:
+        relay = load_smtp_relay(gateway.settings)
+    except SettingsError:
+        return Finding.skipped(gateway.name, "the SMTP relay has invalid settings")
+    assert relay is not None
+    try:
+        asyncio.run(relay.check(gateway.settings.name))
+    except ServiceDownError as error:
+        advice = "start that server, or correct smtp_relay"
+        if isinstance(error, ServiceAccessError):
+            advice = "correct the settings for the TLS and the login of smtp_relay"
+        return Finding.failed(
+            gateway.name,
+            f"{error}, so outgoing mail waits in the queue",
+            f"{advice} in {gateway.file.path} (docs/outgoing-mail.md#the-relay)",
+        )
+    accepted = "the login" if relay.username else "connections"
+    return Finding.ok(gateway.name, f"smtp_relay {address} accepts {accepted}")
 
 
 def _get_address(url: str) -> str:

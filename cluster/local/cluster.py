@@ -19,7 +19,7 @@ import fcntl
 import os
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -98,6 +98,7 @@ class LocalOptions:
         cold_key_file: The key file for cold storage. None uses that of the previous run, or
             creates one.
         web_port: The port of the web process; 0 picks a free one, and None starts no web process.
+        smtp_relay_settings: The gateway's settings for the TLS and the login of the relay.
     """
 
     nodes: int | None = None
@@ -115,6 +116,7 @@ class LocalOptions:
     cold_url: str = ""
     cold_key_file: Path | None = None
     web_port: int | None = None
+    smtp_relay_settings: Mapping[str, str | bool | Path] = field(default_factory=dict)
 
 
 class LocalCluster:
@@ -642,6 +644,7 @@ class LocalCluster:
             "imap_address": self.imap_address,
             "lmtp_address": self.lmtp_address,
             "smtp_relay": self.options.smtp_relay,
+            **self.options.smtp_relay_settings,
             "log_addresses": True,
             "log_level": self.options.log_level,
             "log_format": "json",

@@ -20,6 +20,7 @@ from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.cluster.process.settings.fields import read_secret, require_extra
 from mailraft.cluster.process.settings.gateway.postfix import parse_quota_grace
 from mailraft.cluster.process.sieve_settings import build_sieve_limits, build_sieve_settings
+from mailraft.cluster.process.smtp_relay import load_smtp_relay
 from mailraft.gateway.auth.logins import LoginAttempt
 from mailraft.gateway.common.quota_grace import QuotaGrace
 from mailraft.gateway.filtering.global_scripts import (
@@ -32,7 +33,6 @@ from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.listeners.proxy import ProxyPolicy
 from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
-from mailraft.gateway.outgoing.smtp import SmtpRelay
 from mailraft.gateway.server import Gateway, GatewayOptions
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
@@ -109,7 +109,7 @@ class GatewayProcess:
                 settings.proxy_protocol_listeners,
             ),
             rspamd=load_rspamd_endpoint(settings),
-            smtp_relay=_build_relay(settings),
+            smtp_relay=load_smtp_relay(settings),
             outgoing=_build_outgoing_policy(settings),
             filtering=load_filter_options(settings, log_key),
         )
@@ -181,12 +181,6 @@ def load_rspamd_endpoint(settings: GatewaySettings) -> RspamdEndpoint | None:
         return RspamdEndpoint(settings.rspamd_url)
     password = read_secret("rspamd_password_file", path)
     return RspamdEndpoint(settings.rspamd_url, password)
-
-
-def _build_relay(settings: GatewaySettings) -> SmtpRelay | None:
-    if not settings.smtp_relay:
-        return None
-    return SmtpRelay(settings.smtp_relay, settings.smtp_relay_starttls)
 
 
 def _build_outgoing_policy(settings: GatewaySettings) -> OutgoingPolicy:

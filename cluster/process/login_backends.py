@@ -41,7 +41,7 @@ def _build_hook(settings: LoginBackendSettings) -> Authenticator:
     return HookAuthenticator(
         hook.url,
         read_secret("hook.secret_file", hook.secret_file),
-        tls=_load_authorities("hook.ca_file", hook.ca_file),
+        tls=load_authorities("hook.ca_file", hook.ca_file),
         timeout_s=hook.timeout_s,
         knows_recipients=hook.recipients,
         knows_groups=hook.groups,
@@ -52,7 +52,7 @@ def _build_ldap(settings: LoginBackendSettings) -> Authenticator:
     require_extra("ldap", "bonsai", "ldap", "the LDAP back end")
     ldap = settings.ldap
     assert ldap is not None
-    _load_authorities("ldap.ca_file", ldap.ca_file)  # libldap would report a bad file only later.
+    load_authorities("ldap.ca_file", ldap.ca_file)  # libldap would report a bad file only later.
     ca_file = ldap.ca_file or ssl.get_default_verify_paths().cafile
     uses_tls = ldap.start_tls or any(each.startswith("ldaps:") for each in ldap.urls)
     if uses_tls and not ca_file:
@@ -89,7 +89,7 @@ def _build_oauth(settings: LoginBackendSettings) -> Authenticator:
         issuer=oauth.issuer,
         audiences=oauth.audiences,
         algorithms=oauth.algorithms,
-        tls=_load_authorities("oauth.ca_file", oauth.ca_file) or create_client_context(),
+        tls=load_authorities("oauth.ca_file", oauth.ca_file) or create_client_context(),
         jwks_url=oauth.jwks_url,
         scope=oauth.scope,
         name_claim=oauth.name_claim,
@@ -99,7 +99,7 @@ def _build_oauth(settings: LoginBackendSettings) -> Authenticator:
     return OAuthAuthenticator(options)
 
 
-def _load_authorities(setting: str, path: Path | None) -> ssl.SSLContext | None:
+def load_authorities(setting: str, path: Path | None) -> ssl.SSLContext | None:
     """Return a TLS context that trusts only the CAs in a file, or None if there is no file."""
     try:
         return create_client_context(path) if path else None

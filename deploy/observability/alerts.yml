@@ -336,6 +336,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $labels.door }} connections because it has reached its limit"
 
+      - alert: MailraftRelayAccessFailing
+        expr: sum by (instance) (increase(mailraft_gateway_queue_access_failures_total[15m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} defers mail because TLS with its SMTP relay or the login fails"
+
       - alert: MailraftGatewayQueueBacklog
         expr: |
           sum by (instance, kind) (increase(mailraft_gateway_queue_delay_seconds_count[30m]))

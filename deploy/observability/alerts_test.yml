@@ -258,6 +258,18 @@ tests:
           - exp_labels: {door: imaps, instance: g1, severity: warning}
             exp_annotations: {summary: "g1 refuses imaps connections because it has reached its limit"}
 
+  - name: one of two gateways has a wrong password for the relay
+    interval: 1m
+    input_series:
+      - {series: 'mailraft_gateway_queue_access_failures_total{kind="smtp", instance="g1"}', values: "0 1x9"}
+      - {series: 'mailraft_gateway_queue_access_failures_total{kind="smtp", instance="g2"}', values: "0x10"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: MailraftRelayAccessFailing
+        exp_alerts:
+          - exp_labels: {instance: g1, severity: warning}
+            exp_annotations: {summary: "g1 defers mail because TLS with its SMTP relay or the login fails"}
+
   - name: old entries are retried on one gateway, one cannot poll, and one is only busy
     interval: 1m
     input_series:

@@ -128,6 +128,17 @@ class GatewayMetrics:
             "Attempts that were repeated because their claim had expired. Each may be a duplicate.",
             "kind",
         )
+        self.queue_access_failures = create_counter(
+            "queue_access_failures",
+            "Attempts that were deferred because TLS with the SMTP relay or the login had failed.",
+            "kind",
+        )
+        self.submission_recipients = create_counter(
+            "submission_recipients",
+            "Changes to the status of a recipient of a submission, by outcome: relayed, "
+            "delivered, deferred, delayed or failed.",
+            "outcome",
+        )
         self.queue_active = Gauge(
             "mailraft_gateway_queue_active",
             "Queue entries that this gateway is processing.",

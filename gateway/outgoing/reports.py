@@ -28,11 +28,15 @@ def format_recipient(name: str, address: str) -> bytes:
     """Return a field such as Final-Recipient, which consists of an address and its type."""
     if address.isascii():
         return format_field(name, f"rfc822; {address}")
-    escaped = "".join(  # RFC 6533 section 3 defines this 7-bit form.
+    return format_field(name, f"utf-8; {escape_utf8_address(address)}")
+
+
+def escape_utf8_address(address: str) -> str:
+    """Return the 7-bit form of an international address (RFC 6533 section 3)."""
+    return "".join(
         each if "!" <= each <= "~" and each not in "\\+=" else f"\\x{{{ord(each):02X}}}"
         for each in address
     )
-    return format_field(name, f"utf-8; {escaped}")
 
 
 def format_report(report_type: str, text: str, status: bytes, incoming: IncomingMail) -> bytes:

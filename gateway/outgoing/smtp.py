@@ -1,26 +1,40 @@
-"""Submits one message to the SMTP relay, with about one chunk of it in memory."""
+"""Submits mail to the SMTP relay, with about one chunk of a message in memory."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 import ssl
-from collections.abc import AsyncIterable, Callable
-from dataclasses import dataclass
+from collections.abc import AsyncIterable, AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import aiosmtplib
 
 from mailraft.common.tls_client import create_client_context
-from mailraft.gateway.queue.handler import PermanentError, ServiceDownError, TemporaryError
+from mailraft.gateway.outgoing.reports import escape_utf8_address
+from mailraft.gateway.queue.handler import (
+    PermanentError,
+    ServiceAccessError,
+    ServiceDownError,
+    TemporaryError,
+)
 
 CONNECT_TIMEOUT_S: Final = 30.0
+CHECK_TIMEOUT_S: Final = 10.0
 COMMAND_TIMEOUT_S: Final = 120.0
 # Giving up early on this reply would send duplicates (RFC 5321 section 4.5.3.2.6).
 END_OF_DATA_TIMEOUT_S: Final = 600.0
 _BLOCK_BYTES: Final = 128 * 1024  # This much is converted in one step of the event loop.
 _DRAIN_POLL_S: Final = 0.005
 _SERVICE_CLOSING: Final = 421
+# These replies ask for TLS or a login (RFC 3207 section 4 and RFC 4954 section 6).
+_ACCESS_REQUIRED: Final = (530, 534, 535, 538)
+_ORCPT_MAX_BYTES: Final = 500  # RFC 3461 section 4.2 sets this limit.
+_ENHANCED_CODE: Final = re.compile(r"[245]\.[0-9]{1,3}\.[0-9]{1,3}(?!\S)")
+_XTEXT_SPECIAL: Final = re.compile(rb"[^!-~]|[+=]")
 _QUIT: Final = b"QUIT\r\n"
 
 
@@ -33,6 +47,32 @@ class SmtpEnvelope:
     size_bytes: int
     is_8bit: bool
     needs_smtputf8: bool
+
+
+class SmtpReply(NamedTuple):
+    """A reply of the relay."""
+
+    code: int
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.code} {self.text}"
+
+    @property
+    def is_positive(self) -> bool:
+        """Whether the command has succeeded."""
+        return str(self.code).startswith("2")
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether the command has failed, and must not be repeated."""
+        return str(self.code).startswith("5")
+
+    @property
+    def status_code(self) -> str:
+        """The enhanced status code (RFC 3463), which states only the class if the text has none."""
+        match = _ENHANCED_CODE.match(self.text)
+        return match[0] if match else f"{self.code // 100}.0.0"
 
 
 class DataEncoder:
@@ -63,15 +103,31 @@ class DataEncoder:
 class SmtpRelay:
     """The MTA that takes outgoing mail, at HOST:PORT or at the path of a Unix socket.
 
-    With `starttls`, the relay must offer STARTTLS and have a certificate that the system trusts.
+    With `starttls` or `implicit_tls`, the relay needs a certificate that `authorities` trusts, or
+    else the system. With `username`, the gateway logs in, which requires TLS.
     """
 
     address: str
     starttls: bool = False
+    implicit_tls: bool = False
+    authorities: ssl.SSLContext | None = None
+    username: str = ""
+    password: str = field(default="", repr=False)
+
+    def __post_init__(self) -> None:
+        if self.username and not (self.starttls or self.implicit_tls):
+            raise ValueError("a login to the relay requires TLS")
 
     @cached_property
     def _tls_context(self) -> ssl.SSLContext | None:
-        return create_client_context() if self.starttls else None
+        if not (self.starttls or self.implicit_tls):
+            return None
+        return self.authorities or create_client_context()
+
+    async def check(self, hostname: str) -> None:
+        """Open a session without sending mail. Raises ServiceDownError if that fails."""
+        async with self.connect(hostname, CHECK_TIMEOUT_S):
+            pass
 
     async def submit(
         self,
@@ -85,18 +141,39 @@ class SmtpRelay:
         `before_commit` can raise an exception to abort the transaction at the last moment. Raises
         PermanentError for a 5xx reply within the transaction, and TemporaryError otherwise.
         """
-        session = self._create_session(hostname)
+        async with self.connect(hostname) as session:
+            reply = await session.begin(
+                envelope.sender,
+                envelope.size_bytes,
+                is_8bit=envelope.is_8bit,
+                needs_smtputf8=envelope.needs_smtputf8,
+            )
+            session.require_success(reply)
+            session.require_success(await session.add_recipient(envelope.recipient))
+            reply = await session.send_data(chunks, before_commit)
+            session.require_success(reply)
+            return str(reply)
+
+    @asynccontextmanager
+    async def connect(
+        self, hostname: str, timeout_s: float = CONNECT_TIMEOUT_S
+    ) -> AsyncIterator[SmtpSession]:
+        """Yield a session that is ready for MAIL.
+
+        Raises ServiceDownError if it cannot be opened, and TemporaryError if the connection breaks.
+        """
+        connection = self._create_connection(hostname)
+        session = SmtpSession(connection)
         try:
-            await self._connect(session)
-            await _send_envelope(session, envelope)
-            return await _send_data(session, chunks, before_commit)
+            await self._open(connection, timeout_s)
+            yield session
         except (aiosmtplib.SMTPException, OSError) as error:
             reason = str(error) or "timeout"
             raise TemporaryError(f"lost the connection to {self.address}: {reason}") from error
         finally:
-            _close(session)
+            session.close()
 
-    def _create_session(self, hostname: str) -> aiosmtplib.SMTP:
+    def _create_connection(self, hostname: str) -> aiosmtplib.SMTP:
         is_socket = self.address.startswith("/")
         host, _, port = self.address.rpartition(":")
         return aiosmtplib.SMTP(
@@ -105,83 +182,186 @@ class SmtpRelay:
             socket_path=self.address if is_socket else None,
             local_hostname=hostname,
             timeout=COMMAND_TIMEOUT_S,
-            start_tls=self.starttls,
+            use_tls=self.implicit_tls,
+            start_tls=False,
             tls_context=self._tls_context,
         )
 
-    async def _connect(self, session: aiosmtplib.SMTP) -> None:
+    async def _open(self, connection: aiosmtplib.SMTP, timeout_s: float) -> None:
         # Even a 5xx reply is temporary here, because it says nothing about the message.
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await session.connect()
-                if session.is_ehlo_or_helo_needed:
-                    await session.ehlo()
+            async with asyncio.timeout(timeout_s):
+                await connection.connect()
+                await connection.ehlo()
+                if self.starttls:
+                    await self._start_tls(connection)
+                if self.username:
+                    await self._log_in(connection)
         except (aiosmtplib.SMTPException, OSError) as error:
+            cause = error if isinstance(error, ssl.SSLError) else error.__cause__
+            if isinstance(cause, ssl.SSLError):
+                raise self._build_access_error(f"has failed the TLS handshake: {cause}") from error
             reason = str(error) or "timeout"
-            raise ServiceDownError(f"cannot connect to {self.address}: {reason}") from error
+            text = f"cannot connect to smtp_relay {self.address}: {reason}"
+            raise ServiceDownError(text) from error
+
+    async def _start_tls(self, connection: aiosmtplib.SMTP) -> None:
+        if not connection.supports_extension("starttls"):
+            raise self._build_access_error("does not offer STARTTLS")
+        try:
+            await connection.starttls()
+        except aiosmtplib.SMTPResponseException as error:
+            raise self._build_access_error(f"has refused STARTTLS: {error}") from error
+        await connection.ehlo()
+
+    async def _log_in(self, connection: aiosmtplib.SMTP) -> None:
+        # SMTP.login would try a wrong password with every mechanism, which locks an account sooner.
+        mechanisms = {"plain": connection.auth_plain, "login": connection.auth_login}
+        offered = [name for name in mechanisms if name in connection.server_auth_methods]
+        if not offered:
+            raise self._build_access_error("offers neither AUTH PLAIN nor AUTH LOGIN")
+        try:
+            await mechanisms[offered[0]](self.username, self.password)
+        except aiosmtplib.SMTPResponseException as error:
+            # The text of the reply is omitted, because it could quote the password.
+            codes = f"{error.code} {SmtpReply(error.code, error.message).status_code}"
+            raise self._build_access_error(f"has refused the login ({codes})") from None
+
+    def _build_access_error(self, problem: str) -> ServiceAccessError:
+        return ServiceAccessError(f"smtp_relay {self.address} {problem}")
 
 
-def _get_transport(session: aiosmtplib.SMTP) -> asyncio.WriteTransport | None:
-    # The transports of uvloop have this interface, but are not instances of the class.
-    return cast("asyncio.WriteTransport | None", session.transport)
+class SmtpSession:
+    """A session with the relay. The methods return a refusal, unless it applies to all mail."""
+
+    def __init__(self, connection: aiosmtplib.SMTP) -> None:
+        self._connection = connection
+        self._step = ""
+        self._uses_dsn = False
+        self._is_in_data = False
+
+    async def begin(
+        self,
+        sender: str,
+        size_bytes: int,
+        *,
+        is_8bit: bool,
+        needs_smtputf8: bool,
+        envelope_id: str = "",
+    ) -> SmtpReply:
+        """Start a transaction. Raises PermanentError if the relay lacks a needed extension.
+
+        With `envelope_id`, delivery reports identify the message and its recipients (RFC 3461).
+        """
+        supports = self._connection.supports_extension
+        parameters = [b"SIZE=%d" % size_bytes] if supports("size") else []
+        for is_needed, extension, parameter in (
+            (is_8bit, "8BITMIME", b"BODY=8BITMIME"),
+            (needs_smtputf8, "SMTPUTF8", b"SMTPUTF8"),
+        ):
+            if not is_needed:
+                continue
+            if not supports(extension):
+                raise PermanentError(
+                    f"the message needs {extension}, which the relay does not offer"
+                )
+            parameters.append(parameter)
+        self._uses_dsn = bool(envelope_id) and supports("dsn")
+        if self._uses_dsn:
+            parameters.append(b"RET=HDRS")
+            parameters.append(b"ENVID=" + _encode_xtext(envelope_id))
+        if self._step:
+            await self._execute(b"RSET")  # The previous transaction may have ended before its data.
+        # SMTP.mail and SMTP.rcpt would parse the addresses again, and can alter a quoted local
+        # part.
+        return await self._execute(b"MAIL", b"FROM:<%b>" % sender.encode(), *parameters)
+
+    async def add_recipient(self, address: str) -> SmtpReply:
+        """Add a recipient to the transaction."""
+        words = [b"RCPT", b"TO:<%b>" % address.encode()]
+        original = _format_original_recipient(address)
+        if self._uses_dsn and len(original) <= _ORCPT_MAX_BYTES:
+            words.append(original)
+        return await self._execute(*words)
+
+    async def send_data(
+        self, chunks: AsyncIterable[bytes], before_commit: Callable[[], None]
+    ) -> SmtpReply:
+        """Send the message. `before_commit` can raise an exception to abort at the last moment."""
+        # SMTP.data needs the whole message in memory, and converts it in one step of the loop.
+        protocol = self._connection.protocol
+        transport = self._get_transport()
+        self._is_in_data = True
+        reply = await self._execute(b"DATA")
+        if reply.is_positive:
+            raise TemporaryError(self._describe(reply))  # The relay has not received the message.
+        if not str(reply.code).startswith("3"):
+            self._is_in_data = False
+            return reply
+        assert protocol is not None
+        assert transport is not None
+        encoder = DataEncoder()
+        async for chunk in chunks:
+            for start in range(0, len(chunk), _BLOCK_BYTES):
+                protocol.write(encoder.encode(chunk[start : start + _BLOCK_BYTES]))
+                await _drain(transport)
+        before_commit()
+        protocol.write(encoder.finish())
+        self._is_in_data = False
+        self._step = "the end of DATA"
+        try:
+            response = await protocol.read_response(timeout=END_OF_DATA_TIMEOUT_S)
+        except (aiosmtplib.SMTPException, OSError) as error:
+            raise TemporaryError(
+                f"no reply to the end of DATA, so the message may be sent more than once: {error}"
+            ) from error
+        return self._interpret(response)
+
+    def require_success(self, reply: SmtpReply) -> None:
+        """Raise PermanentError or TemporaryError if the most recent reply is a refusal."""
+        if reply.is_permanent:
+            raise PermanentError(self._describe(reply))
+        if not reply.is_positive:
+            raise TemporaryError(self._describe(reply))
+
+    def close(self) -> None:
+        """End the session without waiting for the relay, which would delay the next write."""
+        transport = self._get_transport()
+        if transport is not None and not transport.is_closing():
+            if self._is_in_data or transport.get_write_buffer_size():
+                transport.abort()  # Closing would wait for a relay that has stopped reading.
+            else:
+                transport.write(_QUIT)
+        self._connection.close()
+
+    async def _execute(self, command: bytes, *arguments: bytes) -> SmtpReply:
+        self._step = command.decode()
+        return self._interpret(await self._connection.execute_command(command, *arguments))
+
+    def _interpret(self, response: aiosmtplib.SMTPResponse) -> SmtpReply:
+        reply = SmtpReply(response.code, response.message)
+        if reply.code == _SERVICE_CLOSING:
+            raise ServiceDownError(self._describe(reply))
+        if reply.code in _ACCESS_REQUIRED:
+            raise ServiceAccessError(self._describe(reply))
+        return reply
+
+    def _describe(self, reply: SmtpReply) -> str:
+        return f"the relay replied to {self._step}: {reply}"
+
+    def _get_transport(self) -> asyncio.WriteTransport | None:
+        # The transports of uvloop have this interface, but are not instances of the class.
+        return cast("asyncio.WriteTransport | None", self._connection.transport)
 
 
-def _close(session: aiosmtplib.SMTP) -> None:
-    transport = _get_transport(session)
-    if transport is not None and transport.get_write_buffer_size() > len(_QUIT):
-        transport.abort()  # Closing would wait for a relay that has stopped reading.
-    session.close()
+def _encode_xtext(text: str) -> bytes:
+    return _XTEXT_SPECIAL.sub(lambda match: b"+%02X" % ord(match[0]), text.encode())
 
 
-def _check_reply(reply: aiosmtplib.SMTPResponse, step: str, expected_class: int = 2) -> None:
-    if reply.code // 100 == expected_class:
-        return
-    text = f"the relay replied to {step}: {reply.code} {reply.message}"
-    if reply.code == _SERVICE_CLOSING:
-        raise ServiceDownError(text)
-    raise PermanentError(text) if str(reply.code).startswith("5") else TemporaryError(text)
-
-
-async def _send_envelope(session: aiosmtplib.SMTP, envelope: SmtpEnvelope) -> None:
-    parameters = [b"SIZE=%d" % envelope.size_bytes] if session.supports_extension("size") else []
-    for is_needed, extension, parameter in (
-        (envelope.is_8bit, "8BITMIME", b"BODY=8BITMIME"),
-        (envelope.needs_smtputf8, "SMTPUTF8", b"SMTPUTF8"),
-    ):
-        if is_needed and not session.supports_extension(extension):
-            raise PermanentError(f"the message needs {extension}, which the relay does not offer")
-        parameters += [parameter] * is_needed
-    # SMTP.mail and SMTP.rcpt would parse the addresses again, and can alter a quoted local part.
-    sender, recipient = envelope.sender.encode(), envelope.recipient.encode()
-    _check_reply(await session.execute_command(b"MAIL FROM:<%b>" % sender, *parameters), "MAIL")
-    _check_reply(await session.execute_command(b"RCPT TO:<%b>" % recipient), "RCPT")
-
-
-async def _send_data(
-    session: aiosmtplib.SMTP, chunks: AsyncIterable[bytes], before_commit: Callable[[], None]
-) -> str:
-    # SMTP.data needs the whole message in memory, and converts it in one step of the event loop.
-    protocol, transport = session.protocol, _get_transport(session)
-    _check_reply(await session.execute_command(b"DATA"), "DATA", expected_class=3)
-    assert protocol is not None
-    assert transport is not None
-    encoder = DataEncoder()
-    async for chunk in chunks:
-        for start in range(0, len(chunk), _BLOCK_BYTES):
-            protocol.write(encoder.encode(chunk[start : start + _BLOCK_BYTES]))
-            await _drain(transport)
-    before_commit()
-    protocol.write(encoder.finish())
-    try:
-        reply = await protocol.read_response(timeout=END_OF_DATA_TIMEOUT_S)
-    except (aiosmtplib.SMTPException, OSError) as error:
-        raise TemporaryError(
-            f"no reply to the end of DATA, so the message may be sent more than once: {error}"
-        ) from error
-    if protocol.is_connected:
-        protocol.write(_QUIT)  # Waiting for the reply would delay the removal of the entry.
-    _check_reply(reply, "the end of DATA")
-    return f"{reply.code} {reply.message}"
+def _format_original_recipient(address: str) -> bytes:
+    if address.isascii():
+        return b"ORCPT=rfc822;" + _encode_xtext(address)
+    return b"ORCPT=utf-8;" + escape_utf8_address(address).encode()
 
 
 async def _drain(transport: asyncio.WriteTransport) -> None:

@@ -20,6 +20,7 @@ from mailraft.gateway.queue.handler import (
     PermanentError,
     QueueHandler,
     QueuePolicy,
+    ServiceAccessError,
     ServiceDownError,
     TemporaryError,
 )
@@ -138,7 +139,10 @@ class EntryProcessor:
             raise
         except Exception as error:  # noqa: BLE001
             reason = _explain(claim, error)
-            if claim.age_ms >= self._policy.age_max_s * 1000:
+            if isinstance(error, ServiceAccessError):
+                # The mail is not at fault, so it waits for the operator however old it is.
+                self._metrics.queue_access_failures.labels(claim.ref.kind).inc()
+            elif claim.age_ms >= self._policy.age_max_s * 1000:
                 return await self._abandon(claim, Outcome("expired", reason))
             return Outcome("deferred", reason, isinstance(error, ServiceDownError))
         return Outcome("continued" if completion.run_again else "done", completion.detail)

@@ -21,6 +21,10 @@ class ServiceDownError(TemporaryError):
     """
 
 
+class ServiceAccessError(ServiceDownError):
+    """TLS or the login has failed. Unlike an outage, this lasts until an operator corrects it."""
+
+
 class PermanentError(Exception):
     """The attempt has failed, and no retry can succeed."""
 

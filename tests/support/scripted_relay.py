@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ class ScriptedRelay:
     commands: list[str] = field(default_factory=list)
     messages: list[bytes] = field(default_factory=list)
     waiting: int = 0  # The number of connections that wait at a gate.
+    tls: ssl.SSLContext | None = None  # TLS is implicit unless STARTTLS is among the extensions.
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one connection."""
@@ -38,13 +40,20 @@ class ScriptedRelay:
             writer.write(text.encode() + b"\r\n")
             return text == default
 
-        with suppress(ConnectionError, asyncio.IncompleteReadError):
+        with suppress(ConnectionError, ssl.SSLError, asyncio.IncompleteReadError):
+            if self.tls is not None and "STARTTLS" not in self.extensions:
+                await writer.start_tls(self.tls)
             await reply("CONNECT", "220 relay")
             while line := (await reader.readuntil(b"\r\n")).decode().rstrip():
                 self.commands.append(line)
                 if line.startswith("EHLO"):
                     offered = "".join(f"250-{each}\r\n" for each in self.extensions)
                     await reply("EHLO", f"250-relay\r\n{offered}250 HELP")
+                elif line == "STARTTLS":
+                    if await reply(line, "220 ready"):
+                        await writer.start_tls(self.tls)
+                elif line.startswith("AUTH"):
+                    await reply("AUTH", "235 accepted")
                 elif line != "DATA":
                     await reply(line[:4], "250 ok")
                 elif await reply("DATA", "354 continue"):

@@ -79,9 +79,25 @@ def up(
         str,
         typer.Option(
             metavar="HOST:PORT",
-            help="SMTP server for redirects and automatic replies. Without one, none are sent.",
+            help="SMTP server for outgoing mail. Without one, no mail leaves the cluster.",
         ),
     ] = "",
+    smtp_relay_starttls: Annotated[
+        bool, typer.Option("--smtp-relay-starttls", help="Require STARTTLS from the relay.")
+    ] = False,
+    smtp_relay_implicit_tls: Annotated[
+        bool, typer.Option("--smtp-relay-implicit-tls", help="Connect to the relay with TLS.")
+    ] = False,
+    smtp_relay_ca_file: Annotated[
+        Path | None,
+        typer.Option(resolve_path=True, help="File with the CA of the relay's certificate."),
+    ] = None,
+    smtp_relay_username: Annotated[
+        str, typer.Option(metavar="NAME", help="Name for the login to the relay. Requires TLS.")
+    ] = "",
+    smtp_relay_password_file: Annotated[
+        Path | None, typer.Option(resolve_path=True, help="File with the password for that login.")
+    ] = None,
     cold_url: Annotated[
         str,
         typer.Option(
@@ -129,11 +145,36 @@ def up(
             sieve_port=sieve_port,
             pop3_port=pop3_port,
             smtp_relay=_check_relay(smtp_relay),
+            smtp_relay_settings=_check_relay_settings(
+                smtp_relay=smtp_relay,
+                smtp_relay_starttls=smtp_relay_starttls,
+                smtp_relay_implicit_tls=smtp_relay_implicit_tls,
+                smtp_relay_ca_file=smtp_relay_ca_file,
+                smtp_relay_username=smtp_relay_username,
+                smtp_relay_password_file=smtp_relay_password_file,
+            ),
             cold_url=cold_url,
             cold_key_file=cold_key_file,
             web_port=None if no_web else web_port,
         )
         asyncio.run(_run(folder, options, output))
+
+
+def _check_relay_settings(**values: str | bool | Path | None) -> dict[str, str | bool | Path]:
+    """Return the settings that were given, and report a mistake before any process starts."""
+    from pydantic import ValidationError
+
+    from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
+    from mailraft.cluster.process.smtp_relay import load_smtp_relay
+
+    given = {name: value for name, value in values.items() if value}
+    try:
+        load_smtp_relay(SmtpRelaySettings.model_validate({"insecure": True, **given}))
+    except ValidationError as error:
+        problem = error.errors()[0]["msg"].removeprefix("Value error, ")
+        with_flags = problem.replace("smtp_relay", "--smtp-relay").replace("_", "-")
+        raise SettingsError(with_flags) from None
+    return given
 
 
 def _check_relay(address: str) -> str:

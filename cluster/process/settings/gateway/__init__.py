@@ -13,6 +13,7 @@ from mailraft.cluster.process.settings.gateway.mail_log import MailLogSettings
 from mailraft.cluster.process.settings.gateway.managesieve import ManageSieveSettings
 from mailraft.cluster.process.settings.gateway.pop3 import Pop3Settings
 from mailraft.cluster.process.settings.gateway.postfix import PostfixSettings
+from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
 from mailraft.cluster.process.settings.gateway.rspamd import RspamdSettings
 from mailraft.cluster.process.settings.gateway.sieve import FilteringSettings
 
@@ -23,6 +24,7 @@ class GatewaySettings(
     MailLogSettings,
     ListenerSettings,
     RspamdSettings,
+    SmtpRelaySettings,
     FilteringSettings,
     ManageSieveSettings,
     Pop3Settings,

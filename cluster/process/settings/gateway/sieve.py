@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 from zoneinfo import ZoneInfo
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, Field
 
 from mailraft.cluster.process.settings.fields import (
     MAIL_ADDRESS,
     MIB,
     MailAddress,
-    RemoteAddress,
     Size,
     WholeDuration,
 )
@@ -94,14 +93,6 @@ class FilteringSettings(ProcessSettings):
     """Shortest period between two vacation replies to one sender that a script can choose."""
     sieve_vacation_max_period_s: WholeDuration = Field(default=60 * 86_400, ge=1, le=366 * 86_400)
     """Longest period between two vacation replies to one sender that a script can choose."""
-    smtp_relay: RemoteAddress = ""
-    """HOST:PORT or Unix socket path of the MTA that sends redirects and automatic replies.
-
-    If empty, this gateway sends no mail: a redirected message is kept in the INBOX instead, and
-    vacation replies are not sent.
-    """
-    smtp_relay_starttls: bool = False
-    """Require STARTTLS from `smtp_relay`, with a certificate that the system trusts."""
     postmaster_address: MailAddress = ""
     """The From address of rejections; postmaster in the domain of the recipient if empty."""
     sieve_redirect_envelope_from: Annotated[str, AfterValidator(_validate_redirect_sender)] = (
@@ -118,9 +109,3 @@ class FilteringSettings(ProcessSettings):
     """Name the author of a message in the To field of a vacation reply, even if the envelope sender
     is another address, as it is after a rewrite by SRS.
     """
-
-    @model_validator(mode="after")
-    def _starttls_needs_host_name(self) -> Self:
-        if self.smtp_relay_starttls and self.smtp_relay[:1] in ("", "/"):
-            raise ValueError("smtp_relay: must be HOST:PORT if smtp_relay_starttls is set")
-        return self

@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import base64
 import socket
+import ssl
 from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import uvloop
 
+from host_certificates import write_certificate
+from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
+from mailraft.cluster.process.smtp_relay import load_smtp_relay
 from mailraft.gateway.outgoing.smtp import SmtpEnvelope, SmtpRelay
-from mailraft.gateway.queue.handler import ServiceDownError
-from scripted_relay import run_relay, wait_until
+from mailraft.gateway.queue.handler import ServiceAccessError, ServiceDownError
+from scripted_relay import ScriptedRelay, run_relay, wait_until
 
 ENVELOPE = SmtpEnvelope("", "carol@example.com", 0, is_8bit=False, needs_smtputf8=False)
+PASSWORD = "pässword"  # noqa: S105
+LOGIN = "AUTH PLAIN " + base64.b64encode(f"\0gateway\0{PASSWORD}".encode()).decode()
 CHUNK = (b"x" * 1_022 + b"\r\n") * 1_024
 
 
@@ -49,3 +59,64 @@ async def test_unusable_relay_is_a_temporary_failure() -> None:
                 "mx", ENVELOPE, generate_chunks(), lambda: None
             )
         assert not [each for each in relay.commands if each.startswith("MAIL")]
+
+
+def secure_relay(relay: ScriptedRelay, directory: Path, mode: str) -> SmtpRelay:
+    """Make a relay offer TLS and a login, and return what a gateway builds from its settings."""
+    certificate, key = write_certificate(directory, "relay", "localhost")
+    relay.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    relay.tls.load_cert_chain(certificate, key)
+    relay.extensions += ("AUTH LOGIN PLAIN", mode.upper())
+    (directory / "secret").write_text(PASSWORD + "\n", "utf-8")
+    settings = SmtpRelaySettings(
+        insecure=True,
+        smtp_relay=relay.address.replace("127.0.0.1", "localhost"),
+        smtp_relay_ca_file=certificate,
+        smtp_relay_username="gateway",
+        smtp_relay_password_file=directory / "secret",
+        **{f"smtp_relay_{mode}": True},
+    )
+    return load_smtp_relay(settings)
+
+
+@pytest.mark.parametrize("mode", ["starttls", "implicit_tls"])
+async def test_login_follows_a_verified_handshake(tmp_path: Path, mode: str) -> None:
+    """The password goes only to a relay whose certificate has the right issuer and name."""
+    async with run_relay() as relay:
+        client = secure_relay(relay, tmp_path, mode)
+        for wrong in (replace(client, authorities=None), replace(client, address=relay.address)):
+            with pytest.raises(ServiceAccessError, match="certificate verify failed"):
+                await wrong.check("mx")
+        assert LOGIN not in relay.commands
+        submission = client.submit("mx", ENVELOPE, generate_chunks(), lambda: None)
+        assert await asyncio.to_thread(uvloop.run, submission) == "250 queued"
+        assert LOGIN in relay.commands
+        assert relay.messages == [CHUNK * 8]
+
+
+@pytest.mark.parametrize(
+    ("step", "reply"),
+    [("AUTH", f"535 5.7.8 {LOGIN}"), ("STARTTLS", "554 no"), ("MAIL", "530 5.7.0 log in first")],
+)
+async def test_refused_access_is_temporary(tmp_path: Path, step: str, reply: str) -> None:
+    """A 5xx reply about the session fails no mail, and the error never quotes the password."""
+    async with run_relay() as relay:
+        client = secure_relay(relay, tmp_path, "starttls")
+        relay.replies = {step: [reply]}
+        with pytest.raises(ServiceAccessError, match=reply[:3]) as caught:
+            await client.submit("mx", ENVELOPE, generate_chunks(), lambda: None)
+        assert LOGIN not in str(caught.value)
+        assert PASSWORD not in repr(client)
+
+
+def test_login_without_tls_is_refused() -> None:
+    """No configuration sends the password in clear."""
+    with pytest.raises(ValueError, match="requires smtp_relay_starttls"):
+        SmtpRelaySettings(
+            insecure=True,
+            smtp_relay="127.0.0.1:25",
+            smtp_relay_username="gateway",
+            smtp_relay_password_file=Path("secret"),
+        )
+    with pytest.raises(ValueError, match="requires TLS"):
+        SmtpRelay("127.0.0.1:25", username="gateway", password=PASSWORD)

@@ -1,0 +1,55 @@
+"""The gateway's settings for the SMTP relay."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Self
+
+from pydantic import model_validator
+
+from mailraft.cluster.process.settings.fields import RemoteAddress
+from mailraft.cluster.process.settings.process import ProcessSettings
+
+
+class SmtpRelaySettings(ProcessSettings):
+    """The MTA to which a gateway hands outgoing mail."""
+
+    smtp_relay: RemoteAddress = ""
+    """HOST:PORT or Unix socket path of the MTA that sends submissions, redirects and automatic
+    replies.
+
+    If empty, this gateway accepts submissions only for local recipients. A redirected message is
+    kept in the INBOX, and vacation replies are not sent.
+    """
+    smtp_relay_starttls: bool = False
+    """Require STARTTLS from `smtp_relay`, as on port 587, and verify its certificate."""
+    smtp_relay_implicit_tls: bool = False
+    """Connect to `smtp_relay` with TLS, as on port 465, and verify its certificate."""
+    smtp_relay_ca_file: Path | None = None
+    """File with the CAs that may issue the certificate of `smtp_relay`, instead of the system's."""
+    smtp_relay_username: str = ""
+    """The name with which the gateway logs in to `smtp_relay`. A login requires TLS."""
+    smtp_relay_password_file: Path | None = None
+    """File with the password of `smtp_relay_username`."""
+
+    @model_validator(mode="after")
+    def _check_relay_security(self) -> Self:
+        modes = [
+            name
+            for name in ("smtp_relay_starttls", "smtp_relay_implicit_tls")
+            if getattr(self, name)
+        ]
+        if len(modes) > 1:
+            raise ValueError("smtp_relay_implicit_tls: cannot be combined with smtp_relay_starttls")
+        if modes and self.smtp_relay[:1] in ("", "/"):
+            raise ValueError(f"smtp_relay: must be HOST:PORT if {modes[0]} is set")
+        if self.smtp_relay_username and self.smtp_relay_password_file is None:
+            raise ValueError("smtp_relay_password_file: required if smtp_relay_username is set")
+        if self.smtp_relay_password_file is not None and not self.smtp_relay_username:
+            raise ValueError("smtp_relay_username: required if smtp_relay_password_file is set")
+        if not self.smtp_relay_username.isprintable():
+            raise ValueError("smtp_relay_username: must not contain control characters")
+        for name in ("smtp_relay_username", "smtp_relay_ca_file"):
+            if getattr(self, name) and not modes:
+                raise ValueError(f"{name}: requires smtp_relay_starttls or smtp_relay_implicit_tls")
+        return self
