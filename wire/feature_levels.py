@@ -118,6 +118,8 @@ DISABLED_TEAMS = 6
 OUT_OF_OFFICE = 6
 # Shards record their changes and the causes for WatchFeed, and cursors name their cluster.
 FEED = 6
+# A message that links several threads merges them.
+THREAD_MERGES = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -243,6 +245,12 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.PackRecord": COLD_STORAGE,
         "mailraft.internal.v1.CreateAccount.replaced_alias_targets": RENAMES,
         "mailraft.internal.v1.CreateAccount.new_owner": NEW_OWNERS,
+        "mailraft.internal.v1.Command.merge_threads": THREAD_MERGES,
+        "mailraft.internal.v1.ChoreKind.CHORE_KIND_MERGE_THREADS": THREAD_MERGES,
+        "mailraft.internal.v1.ThreadRecord": THREAD_MERGES,
+        "mailraft.internal.v1.MessageRecord.original_thread": THREAD_MERGES,
+        "mailraft.internal.v1.ExpungedRecord.holds_thread": THREAD_MERGES,
+        "mailraft.internal.v1.ObjectChange.previous_thread": THREAD_MERGES,
         "mailraft.internal.v1.Command.close_disabled_team": DISABLED_TEAMS,
         "mailraft.internal.v1.UpdateAccount.freeze_ms": RENAMES,
         "mailraft.internal.v1.DeleteAccount.alias_target": RENAMES,

@@ -154,6 +154,8 @@ _DOCUMENT_SUMMARY, _DOCUMENT, _DOCUMENT_EXPIRY, _DOCUMENT_CONTENT = range(21, 25
 _LAST_LOGIN = 25
 _MAILBOX_TOMBSTONE = 26
 _GRANT_SUMMARY, _GRANTEE = 27, 28
+_THREAD_RECORD = 29
+_THREAD_TASK = 30
 _TOMBSTONE = 255  # Sorts after every other row of its account.
 _TIME_BIAS = 1 << 63  # Makes times before 1970 sort first.
 # These formats encode a row family followed by the fields of its keys.
@@ -308,6 +310,26 @@ def thread_member(prefix: bytes, thread: int, message: int = 0) -> bytes:
     The value is empty.
     """
     return prefix + _FAMILY_TWO_U64.pack(_THREAD_MEMBER, thread, message)
+
+
+def thread_record(prefix: bytes, thread: int) -> bytes:
+    """Return the key of the record of a thread that has taken part in a merge."""
+    return prefix + _FAMILY_U64.pack(_THREAD_RECORD, thread)
+
+
+def thread_task(prefix: bytes, thread: int) -> bytes:
+    """Return the key that queues a thread for a maintenance step. The value is empty."""
+    return prefix + _FAMILY_U64.pack(_THREAD_TASK, thread)
+
+
+def thread_tasks(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the half-open range of all thread_task() keys of an account."""
+    return prefix + bytes((_THREAD_TASK,)), prefix + bytes((_THREAD_TASK + 1,))
+
+
+def parse_thread(key: bytes) -> int:
+    """Return the thread in a thread_record() or thread_task() key."""
+    return int.from_bytes(key[-U64.size :])
 
 
 def keyword(prefix: bytes, mailbox: int, name: bytes = b"") -> bytes:

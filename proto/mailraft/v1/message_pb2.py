@@ -25,33 +25,33 @@ _sym_db = _symbol_database.Default()
 from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/message.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\"\xe4\x02\n\x07Message\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x11\n\tthread_id\x18\x04 \x01(\t\x12\x10\n\x08keywords\x18\x05 \x03(\t\x12\x18\n\x10internal_time_ms\x18\x06 \x01(\x03\x12\x16\n\x0e\x63reated_modseq\x18\x07 \x01(\x04\x12\x0e\n\x06modseq\x18\x08 \x01(\x04\x12,\n\x0bmemberships\x18\t \x03(\x0b\x32\x17.mailraft.v1.Membership\x12%\n\x07\x64\x65rived\x18\n \x01(\x0b\x32\x14.mailraft.v1.Derived\x12\x0e\n\x06header\x18\x0b \x01(\x0c\x12\x17\n\x0f\x63rlf_size_bytes\x18\x0c \x01(\x04\x12\x13\n\x0boriginal_id\x18\r \x01(\t\x12.\n\x0cimap_summary\x18\x0e \x01(\x0b\x32\x18.mailraft.v1.ImapSummary\"K\n\x0bImapSummary\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x10\n\x08\x65nvelope\x18\x02 \x01(\x0c\x12\x16\n\x0e\x62ody_structure\x18\x03 \x01(\x0c\"{\n\nMembership\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12\x14\n\x0cuid_validity\x18\x02 \x01(\r\x12\x0b\n\x03uid\x18\x03 \x01(\r\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\x12\x15\n\rsaved_time_ms\x18\x05 \x01(\x03\x12\x0e\n\x06modseq\x18\x06 \x01(\x04\"\x9a\x01\n\x07\x44\x65rived\x12\x16\n\x0eparser_version\x18\x01 \x01(\r\x12\'\n\x08\x65nvelope\x18\x02 \x01(\x0b\x32\x15.mailraft.v1.Envelope\x12\x12\n\nreferences\x18\x03 \x03(\t\x12\x0f\n\x07preview\x18\x04 \x01(\t\x12\x16\n\x0ehas_attachment\x18\x05 \x01(\x08\x12\x11\n\ttruncated\x18\x06 \x01(\x08\"\xfb\x02\n\x08\x45nvelope\x12\x0c\n\x04\x64\x61te\x18\x01 \x01(\t\x12\x19\n\x0csent_time_ms\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12(\n\nfrom_addrs\x18\x04 \x03(\x0b\x32\x14.mailraft.v1.Address\x12*\n\x0csender_addrs\x18\x05 \x03(\x0b\x32\x14.mailraft.v1.Address\x12,\n\x0ereply_to_addrs\x18\x06 \x03(\x0b\x32\x14.mailraft.v1.Address\x12&\n\x08to_addrs\x18\x07 \x03(\x0b\x32\x14.mailraft.v1.Address\x12&\n\x08\x63\x63_addrs\x18\x08 \x03(\x0b\x32\x14.mailraft.v1.Address\x12\'\n\tbcc_addrs\x18\t \x03(\x0b\x32\x14.mailraft.v1.Address\x12\x13\n\x0bin_reply_to\x18\n \x03(\t\x12\x12\n\nmessage_id\x18\x0b \x01(\tB\x0f\n\r_sent_time_ms\"L\n\x07\x41\x64\x64ress\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07mailbox\x18\x02 \x01(\t\x12\x0c\n\x04host\x18\x03 \x01(\t\x12\x14\n\x0cwithout_host\x18\x04 \x01(\x08\"Y\n\rMailboxTarget\x12\x14\n\nmailbox_id\x18\x01 \x01(\tH\x00\x12(\n\x04role\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.MailboxRoleH\x00\x42\x08\n\x06target\")\n\x06Thread\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0bmessage_ids\x18\x02 \x03(\t\"\x87\x01\n\x0eMessageMapping\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x12\n\nsource_uid\x18\x02 \x01(\r\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12\x14\n\x0cuid_validity\x18\x04 \x01(\r\x12\x0b\n\x03uid\x18\x05 \x01(\r\x12\x16\n\x0enew_message_id\x18\x06 \x01(\t*\x8e\x01\n\x0bMessageView\x12\x1c\n\x18MESSAGE_VIEW_UNSPECIFIED\x10\x00\x12\x16\n\x12MESSAGE_VIEW_BASIC\x10\x01\x12\x19\n\x15MESSAGE_VIEW_ENVELOPE\x10\x02\x12\x15\n\x11MESSAGE_VIEW_FULL\x10\x03\x12\x17\n\x13MESSAGE_VIEW_HEADER\x10\x04*\xa5\x01\n\x0cMessageOrder\x12\x1d\n\x19MESSAGE_ORDER_UNSPECIFIED\x10\x00\x12\x19\n\x15MESSAGE_ORDER_UID_ASC\x10\x01\x12\x1a\n\x16MESSAGE_ORDER_UID_DESC\x10\x02\x12\x1e\n\x1aMESSAGE_ORDER_RECEIVED_ASC\x10\x03\x12\x1f\n\x1bMESSAGE_ORDER_RECEIVED_DESC\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/message.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\"\x80\x03\n\x07Message\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x62lob_id\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x11\n\tthread_id\x18\x04 \x01(\t\x12\x10\n\x08keywords\x18\x05 \x03(\t\x12\x18\n\x10internal_time_ms\x18\x06 \x01(\x03\x12\x16\n\x0e\x63reated_modseq\x18\x07 \x01(\x04\x12\x0e\n\x06modseq\x18\x08 \x01(\x04\x12,\n\x0bmemberships\x18\t \x03(\x0b\x32\x17.mailraft.v1.Membership\x12%\n\x07\x64\x65rived\x18\n \x01(\x0b\x32\x14.mailraft.v1.Derived\x12\x0e\n\x06header\x18\x0b \x01(\x0c\x12\x17\n\x0f\x63rlf_size_bytes\x18\x0c \x01(\x04\x12\x13\n\x0boriginal_id\x18\r \x01(\t\x12.\n\x0cimap_summary\x18\x0e \x01(\x0b\x32\x18.mailraft.v1.ImapSummary\x12\x1a\n\x12original_thread_id\x18\x0f \x01(\t\"K\n\x0bImapSummary\x12\x12\n\nsize_bytes\x18\x01 \x01(\x04\x12\x10\n\x08\x65nvelope\x18\x02 \x01(\x0c\x12\x16\n\x0e\x62ody_structure\x18\x03 \x01(\x0c\"{\n\nMembership\x12\x12\n\nmailbox_id\x18\x01 \x01(\t\x12\x14\n\x0cuid_validity\x18\x02 \x01(\r\x12\x0b\n\x03uid\x18\x03 \x01(\r\x12\x0f\n\x07\x64\x65leted\x18\x04 \x01(\x08\x12\x15\n\rsaved_time_ms\x18\x05 \x01(\x03\x12\x0e\n\x06modseq\x18\x06 \x01(\x04\"\x9a\x01\n\x07\x44\x65rived\x12\x16\n\x0eparser_version\x18\x01 \x01(\r\x12\'\n\x08\x65nvelope\x18\x02 \x01(\x0b\x32\x15.mailraft.v1.Envelope\x12\x12\n\nreferences\x18\x03 \x03(\t\x12\x0f\n\x07preview\x18\x04 \x01(\t\x12\x16\n\x0ehas_attachment\x18\x05 \x01(\x08\x12\x11\n\ttruncated\x18\x06 \x01(\x08\"\xfb\x02\n\x08\x45nvelope\x12\x0c\n\x04\x64\x61te\x18\x01 \x01(\t\x12\x19\n\x0csent_time_ms\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12(\n\nfrom_addrs\x18\x04 \x03(\x0b\x32\x14.mailraft.v1.Address\x12*\n\x0csender_addrs\x18\x05 \x03(\x0b\x32\x14.mailraft.v1.Address\x12,\n\x0ereply_to_addrs\x18\x06 \x03(\x0b\x32\x14.mailraft.v1.Address\x12&\n\x08to_addrs\x18\x07 \x03(\x0b\x32\x14.mailraft.v1.Address\x12&\n\x08\x63\x63_addrs\x18\x08 \x03(\x0b\x32\x14.mailraft.v1.Address\x12\'\n\tbcc_addrs\x18\t \x03(\x0b\x32\x14.mailraft.v1.Address\x12\x13\n\x0bin_reply_to\x18\n \x03(\t\x12\x12\n\nmessage_id\x18\x0b \x01(\tB\x0f\n\r_sent_time_ms\"L\n\x07\x41\x64\x64ress\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07mailbox\x18\x02 \x01(\t\x12\x0c\n\x04host\x18\x03 \x01(\t\x12\x14\n\x0cwithout_host\x18\x04 \x01(\x08\"Y\n\rMailboxTarget\x12\x14\n\nmailbox_id\x18\x01 \x01(\tH\x00\x12(\n\x04role\x18\x02 \x01(\x0e\x32\x18.mailraft.v1.MailboxRoleH\x00\x42\x08\n\x06target\")\n\x06Thread\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0bmessage_ids\x18\x02 \x03(\t\"\x87\x01\n\x0eMessageMapping\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x12\n\nsource_uid\x18\x02 \x01(\r\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12\x14\n\x0cuid_validity\x18\x04 \x01(\r\x12\x0b\n\x03uid\x18\x05 \x01(\r\x12\x16\n\x0enew_message_id\x18\x06 \x01(\t*\x8e\x01\n\x0bMessageView\x12\x1c\n\x18MESSAGE_VIEW_UNSPECIFIED\x10\x00\x12\x16\n\x12MESSAGE_VIEW_BASIC\x10\x01\x12\x19\n\x15MESSAGE_VIEW_ENVELOPE\x10\x02\x12\x15\n\x11MESSAGE_VIEW_FULL\x10\x03\x12\x17\n\x13MESSAGE_VIEW_HEADER\x10\x04*\xa5\x01\n\x0cMessageOrder\x12\x1d\n\x19MESSAGE_ORDER_UNSPECIFIED\x10\x00\x12\x19\n\x15MESSAGE_ORDER_UID_ASC\x10\x01\x12\x1a\n\x16MESSAGE_ORDER_UID_DESC\x10\x02\x12\x1e\n\x1aMESSAGE_ORDER_RECEIVED_ASC\x10\x03\x12\x1f\n\x1bMESSAGE_ORDER_RECEIVED_DESC\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.message_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_MESSAGEVIEW']._serialized_start=1519
-  _globals['_MESSAGEVIEW']._serialized_end=1661
-  _globals['_MESSAGEORDER']._serialized_start=1664
-  _globals['_MESSAGEORDER']._serialized_end=1829
+  _globals['_MESSAGEVIEW']._serialized_start=1547
+  _globals['_MESSAGEVIEW']._serialized_end=1689
+  _globals['_MESSAGEORDER']._serialized_start=1692
+  _globals['_MESSAGEORDER']._serialized_end=1857
   _globals['_MESSAGE']._serialized_start=69
-  _globals['_MESSAGE']._serialized_end=425
-  _globals['_IMAPSUMMARY']._serialized_start=427
-  _globals['_IMAPSUMMARY']._serialized_end=502
-  _globals['_MEMBERSHIP']._serialized_start=504
-  _globals['_MEMBERSHIP']._serialized_end=627
-  _globals['_DERIVED']._serialized_start=630
-  _globals['_DERIVED']._serialized_end=784
-  _globals['_ENVELOPE']._serialized_start=787
-  _globals['_ENVELOPE']._serialized_end=1166
-  _globals['_ADDRESS']._serialized_start=1168
-  _globals['_ADDRESS']._serialized_end=1244
-  _globals['_MAILBOXTARGET']._serialized_start=1246
-  _globals['_MAILBOXTARGET']._serialized_end=1335
-  _globals['_THREAD']._serialized_start=1337
-  _globals['_THREAD']._serialized_end=1378
-  _globals['_MESSAGEMAPPING']._serialized_start=1381
-  _globals['_MESSAGEMAPPING']._serialized_end=1516
+  _globals['_MESSAGE']._serialized_end=453
+  _globals['_IMAPSUMMARY']._serialized_start=455
+  _globals['_IMAPSUMMARY']._serialized_end=530
+  _globals['_MEMBERSHIP']._serialized_start=532
+  _globals['_MEMBERSHIP']._serialized_end=655
+  _globals['_DERIVED']._serialized_start=658
+  _globals['_DERIVED']._serialized_end=812
+  _globals['_ENVELOPE']._serialized_start=815
+  _globals['_ENVELOPE']._serialized_end=1194
+  _globals['_ADDRESS']._serialized_start=1196
+  _globals['_ADDRESS']._serialized_end=1272
+  _globals['_MAILBOXTARGET']._serialized_start=1274
+  _globals['_MAILBOXTARGET']._serialized_end=1363
+  _globals['_THREAD']._serialized_start=1365
+  _globals['_THREAD']._serialized_end=1406
+  _globals['_MESSAGEMAPPING']._serialized_start=1409
+  _globals['_MESSAGEMAPPING']._serialized_end=1544
 # @@protoc_insertion_point(module_scope)

@@ -112,6 +112,7 @@ class Message(_message.Message):
     CRLF_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     ORIGINAL_ID_FIELD_NUMBER: _builtins.int
     IMAP_SUMMARY_FIELD_NUMBER: _builtins.int
+    ORIGINAL_THREAD_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID is assigned at delivery, is never reused, and does not change when the message is moved
     (the JMAP Email id).
@@ -121,14 +122,16 @@ class Message(_message.Message):
     size_bytes: _builtins.int
     """The uncompressed size of the message as it was submitted."""
     thread_id: _builtins.str
-    """The thread is assigned at delivery from Message-ID, In-Reply-To and References (RFC 8621
-    section 3), and never changes.
+    """Messages that share an ID in Message-ID, In-Reply-To or References are in one thread. From
+    feature level 6, a message that links several threads merges them: the messages of all but one
+    get a new thread_id and are reported as updated. Every call accepts an earlier thread_id for as
+    long as the merged thread exists.
     """
     internal_time_ms: _builtins.int
     """The time at which the message was received (INTERNALDATE in IMAP, receivedAt in JMAP)."""
     created_modseq: _builtins.int
-    """The MODSEQ of the delivery, and the MODSEQ of the last change to the keywords or memberships
-    (RFC 7162). Both are below 2^63.
+    """The MODSEQ of the delivery, and the MODSEQ of the last change to the keywords, memberships
+    or thread (RFC 7162). Both are below 2^63.
     """
     modseq: _builtins.int
     header: _builtins.bytes
@@ -145,6 +148,10 @@ class Message(_message.Message):
     """For a duplicate made at feature level 4 or later, the id of the message that
     it descends from, which may have been expunged since. Otherwise empty. The
     EMAILID of a message (RFC 8474 section 5.1) is this id if set, or else `id`.
+    """
+    original_thread_id: _builtins.str
+    """The first thread_id of the message if a merge has changed it, and otherwise empty. The THREADID
+    of a message, which never changes (RFC 8474 section 5.2), is this ID if set, or else thread_id.
     """
     @_builtins.property
     def keywords(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -187,10 +194,11 @@ class Message(_message.Message):
         crlf_size_bytes: _builtins.int = ...,
         original_id: _builtins.str = ...,
         imap_summary: Global___ImapSummary | None = ...,
+        original_thread_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["derived", b"derived", "imap_summary", b"imap_summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "crlf_size_bytes", b"crlf_size_bytes", "derived", b"derived", "header", b"header", "id", b"id", "imap_summary", b"imap_summary", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "original_id", b"original_id", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blob_id", b"blob_id", "created_modseq", b"created_modseq", "crlf_size_bytes", b"crlf_size_bytes", "derived", b"derived", "header", b"header", "id", b"id", "imap_summary", b"imap_summary", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "modseq", b"modseq", "original_id", b"original_id", "original_thread_id", b"original_thread_id", "size_bytes", b"size_bytes", "thread_id", b"thread_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

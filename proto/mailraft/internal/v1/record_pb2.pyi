@@ -722,6 +722,47 @@ class ThreadKeyRecord(_message.Message):
 Global___ThreadKeyRecord: _TypeAlias = ThreadKeyRecord  # noqa: Y015
 
 @_typing.final
+class ThreadRecord(_message.Message):
+    """A thread that has taken part in a merge (mailraft.node.mailstore.messages.thread_merges). Other
+    threads have no record.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    MERGED_INTO_FIELD_NUMBER: _builtins.int
+    NEXT_THREAD_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    REFERENCES_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    merged_into: _builtins.int
+    """The thread that this one was merged into, or 0 if this one has survived all its merges."""
+    next_thread: _builtins.int
+    """The next record in the circular list of all threads that have the same survivor."""
+    weight: _builtins.int
+    """For a survivor: an estimate of its number of messages, which never decreases."""
+    references: _builtins.int
+    """For a survivor: the number of unfinished merges, plus that of expunged messages with
+    `holds_thread`. The records of the list are kept while it is above 0.
+    """
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+        merged_into: _builtins.int = ...,
+        next_thread: _builtins.int = ...,
+        weight: _builtins.int = ...,
+        references: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "merged_into", b"merged_into", "next_thread", b"next_thread", "references", b"references", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadRecord: _TypeAlias = ThreadRecord  # noqa: Y015
+
+@_typing.final
 class MailboxRecord(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -879,6 +920,7 @@ class ExpungedRecord(_message.Message):
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
     MODSEQ_FIELD_NUMBER: _builtins.int
     POSTPONED_MS_FIELD_NUMBER: _builtins.int
+    HOLDS_THREAD_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     expunged_ms: _builtins.int
     expires_ms: _builtins.int
@@ -886,6 +928,8 @@ class ExpungedRecord(_message.Message):
     """The MODSEQ of the change that expunged the message."""
     postponed_ms: _builtins.int
     """The part of `expires_ms` that was added because the clock jumped during the undelete window."""
+    holds_thread: _builtins.bool
+    """True if ThreadRecord.references includes this message."""
     @_builtins.property
     def message(self) -> Global___MessageRecord:
         """The message with its last memberships. It still holds references to its body and its thread
@@ -901,10 +945,11 @@ class ExpungedRecord(_message.Message):
         expires_ms: _builtins.int = ...,
         modseq: _builtins.int = ...,
         postponed_ms: _builtins.int = ...,
+        holds_thread: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "expunged_ms", b"expunged_ms", "format", b"format", "message", b"message", "modseq", b"modseq", "postponed_ms", b"postponed_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "expunged_ms", b"expunged_ms", "format", b"format", "holds_thread", b"holds_thread", "message", b"message", "modseq", b"modseq", "postponed_ms", b"postponed_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1028,6 +1073,7 @@ class MessageRecord(_message.Message):
     CIPHER_FIELD_NUMBER: _builtins.int
     THREAD_KEYS_FIELD_NUMBER: _builtins.int
     ORIGINAL_MESSAGE_FIELD_NUMBER: _builtins.int
+    ORIGINAL_THREAD_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     message: _builtins.int
     size_bytes: _builtins.int
@@ -1046,6 +1092,8 @@ class MessageRecord(_message.Message):
     """0 means unencrypted. Reserved for encryption at rest with per-account keys."""
     original_message: _builtins.int
     """For a duplicate, the number of the message that was first stored with this content; otherwise 0."""
+    original_thread: _builtins.int
+    """The first thread of a message that a merge has moved; otherwise 0."""
     @_builtins.property
     def body(self) -> Global___BodyPosition: ...
     @_builtins.property
@@ -1077,10 +1125,11 @@ class MessageRecord(_message.Message):
         cipher: _builtins.int = ...,
         thread_keys: _abc.Iterable[_builtins.int] | None = ...,
         original_message: _builtins.int = ...,
+        original_thread: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cipher", b"cipher", "created_modseq", b"created_modseq", "derived", b"derived", "format", b"format", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "message", b"message", "modseq", b"modseq", "original_message", b"original_message", "sha256", b"sha256", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes", "thread", b"thread", "thread_keys", b"thread_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "cipher", b"cipher", "created_modseq", b"created_modseq", "derived", b"derived", "format", b"format", "internal_time_ms", b"internal_time_ms", "keywords", b"keywords", "memberships", b"memberships", "message", b"message", "modseq", b"modseq", "original_message", b"original_message", "original_thread", b"original_thread", "sha256", b"sha256", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes", "thread", b"thread", "thread_keys", b"thread_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1357,13 +1406,16 @@ class ObjectChange(_message.Message):
     CHANGE_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     THREAD_FIELD_NUMBER: _builtins.int
+    PREVIOUS_THREAD_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     object: Global___ObjectKind.ValueType
     change: Global___ChangeKind.ValueType
     number: _builtins.int
     """The number of the mailbox or message."""
     thread: _builtins.int
-    """The thread of a message that was created or destroyed."""
+    """The thread of a message that was created, destroyed or moved by a merge."""
+    previous_thread: _builtins.int
+    """The thread from which a merge moved an updated message."""
     name: _builtins.str
     """The name of a document."""
     def __init__(
@@ -1373,11 +1425,12 @@ class ObjectChange(_message.Message):
         change: Global___ChangeKind.ValueType = ...,
         number: _builtins.int = ...,
         thread: _builtins.int = ...,
+        previous_thread: _builtins.int = ...,
         name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "name", b"name", "number", b"number", "object", b"object", "thread", b"thread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "name", b"name", "number", b"number", "object", b"object", "previous_thread", b"previous_thread", "thread", b"thread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
