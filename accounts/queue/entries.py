@@ -109,6 +109,14 @@ def holds_only_copy(entry: QueueEntry) -> bool:
     return "return_path" in entry.attributes
 
 
+def get_send_time_ms(entry: QueueEntry) -> int:
+    """Return the time for which a submission is scheduled, or 0 for any other entry."""
+    try:
+        return int(str(entry.attributes.get("send_at_ms", 0)))
+    except ValueError:
+        return 0
+
+
 def is_claimed(document: document_pb2.Document, time_ms: int) -> bool:
     """Return whether a document, read with its content, is an entry that is being processed."""
     if not document.name.startswith(PREFIX) or document.due_time_ms <= time_ms:

@@ -41,6 +41,18 @@ class DocumentCalls(ClientBase):
             if not pending:
                 return found
 
+    async def get_document_with_time(
+        self, account_id: str, name: str, **args: Unpack[ReadArgs]
+    ) -> tuple[document_pb2.Document | None, int]:
+        """Return a document or None, and the time in ms of the replica that has read it.
+
+        A worker can compare the due time with that time instead of relying on its own clock. The
+        time is 0 if the node is older than 0.7.0.
+        """
+        request = document_pb2.GetDocumentsRequest(account_id=account_id, names=[name])
+        response: document_pb2.GetDocumentsResponse = await self._read(request, args)
+        return next(iter(response.documents), None), response.time_ms
+
     async def list_documents(
         self,
         account_id: str,

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
-from mailraft.accounts.queue.entries import EntryRef, QueueEntry, now_ms
+from mailraft.accounts.queue.entries import EntryRef, QueueEntry, get_send_time_ms, now_ms
 from mailraft.client import AsyncClient, Consistency, UpdateDocument, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
@@ -24,6 +24,7 @@ from mailraft.gateway.queue.handler import (
     ServiceDownError,
     TemporaryError,
 )
+from mailraft.v1.document_pb2 import Document
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +32,14 @@ _DETAIL_MAX_CHARS: Final = 500
 _REMOVAL_RETRY_S: Final = 0.5
 _OVERDUE_MAX_MS: Final = 3_600_000
 _LOCAL_PART = re.compile(r'(?:"[^"]*"|[^\s<@]+)@')
+
+
+class NotDueError(Exception):
+    """The entry must not be attempted until the clock of this gateway shows `due_ms`."""
+
+    def __init__(self, due_ms: int) -> None:
+        super().__init__("the entry is not due")
+        self.due_ms = due_ms
 
 
 class Outcome(NamedTuple):
@@ -48,12 +57,11 @@ def compute_backoff_s(policy: QueuePolicy, attempts: int, is_service_down: bool)
     return delay_s * random.uniform(0.75, 1.0)
 
 
-def _exclude_clock_jumps(entry: QueueEntry, due_ms: int) -> QueueEntry:
+def _exclude_clock_jumps(entry: QueueEntry, due_ms: int, time_ms: int) -> QueueEntry:
     """Return a due entry whose age omits the time in which no gateway could attempt it.
 
     An entry is long overdue after an outage or a jump of the clock, which must not expire it.
     """
-    time_ms = now_ms()
     created_ms = entry.created_ms
     if time_ms - due_ms > _OVERDUE_MAX_MS:
         created_ms += time_ms - due_ms
@@ -79,7 +87,10 @@ class EntryProcessor:
         self._client, self._handler, self._policy, self._metrics = client, handler, policy, metrics
 
     async def process(self, ref: EntryRef) -> Outcome | None:
-        """Make one attempt. Return None if the entry is gone, not due or claimed by another."""
+        """Make one attempt. Return None if the entry is gone, or if another gateway was faster.
+
+        Raises NotDueError if the entry is scheduled, deferred or claimed.
+        """
         try:
             claim = await self._acquire(ref)
         except (ClaimLostError, errors.AccountNotFoundError):
@@ -101,12 +112,11 @@ class EntryProcessor:
 
     async def _acquire(self, ref: EntryRef) -> Claim | None:
         client = self._client.for_incarnation(ref.account_id, ref.incarnation)
-        found = await client.get_documents(
-            ref.account_id, [ref.name], consistency=Consistency.LEASE
-        )
-        document = found.get(ref.name)
-        if document is None or document.due_time_ms > now_ms():
+        document, clock_lead_ms = await self._read(client, ref)
+        if document is None or not document.due_time_ms:  # A rename holds its copies in this way.
             return None
+        if document.due_time_ms > now_ms():
+            raise NotDueError(document.due_time_ms)
         try:
             entry = QueueEntry.decode(document.content)
         except ValueError as error:
@@ -117,8 +127,15 @@ class EntryProcessor:
             change = UpdateDocument(ref.name, due_time_ms=due_ms, if_etag=document.etag)
             await client.write_documents(ref.account_id, [change])
             return None
-        entry = _exclude_clock_jumps(entry, document.due_time_ms)
-        claim = Claim(client, ref, entry, document.etag, self._policy.claim_s)
+        time_ms = now_ms() - clock_lead_ms
+        # The due time of new mail comes from a gateway's clock, and means "at once".
+        earliest_ms = document.due_time_ms if entry.attempts else get_send_time_ms(entry)
+        if earliest_ms > time_ms:
+            raise NotDueError(earliest_ms + clock_lead_ms)
+        entry = _exclude_clock_jumps(entry, document.due_time_ms, time_ms)
+        claim = Claim(
+            client, ref, entry, document.etag, self._policy.claim_s, clock_lead_ms=clock_lead_ms
+        )
         await claim.renew()
         if claim.is_takeover:
             # A claim also expires while the store is down. Its holder may be alive and have
@@ -128,6 +145,19 @@ class EntryProcessor:
             self._metrics.queue_takeovers.labels(ref.kind).inc()
             log.warning("%s: repeating an attempt whose outcome is unknown", ref.entry_id)
         return claim
+
+    async def _read(self, client: AsyncClient, ref: EntryRef) -> tuple[Document | None, int]:
+        """Return the document of an entry, and how far this gateway's clock is ahead."""
+        level = Consistency.LEASE
+        if not self._policy.checks_store_clock:
+            found = await client.get_documents(ref.account_id, [ref.name], consistency=level)
+            return found.get(ref.name), 0
+        document, store_ms = await client.get_document_with_time(
+            ref.account_id, ref.name, consistency=level
+        )
+        if not store_ms:
+            return document, 0
+        return document, max(now_ms() - store_ms, 0)
 
     async def _run_handler(self, claim: Claim) -> Outcome:
         try:
@@ -183,7 +213,7 @@ class EntryProcessor:
 
     def _report(self, claim: Claim, outcome: Outcome) -> None:
         ref, entry = claim.ref, claim.entry
-        delay_s = max(now_ms() - entry.created_ms, 0) / 1000
+        delay_s = max(claim.read_clock_ms() - entry.created_ms, 0) / 1000
         is_success = outcome.status in ("done", "continued")
         self._metrics.queue_attempts.labels(ref.kind, outcome.status).inc()
         self._metrics.queue_delay.labels(ref.kind).observe(delay_s)

@@ -31,23 +31,38 @@ class MissingChunkError(Exception):
 
 
 class Claim:
-    """One gateway's claim on an entry. `client` is bound to the incarnation of the account."""
+    """One gateway's claim on an entry. `client` is bound to the incarnation of the account.
+
+    `clock_lead_ms` is how far the clock of this gateway is ahead of the store's.
+    """
 
     def __init__(
-        self, client: AsyncClient, ref: EntryRef, entry: QueueEntry, etag: str, duration_s: float
+        self,
+        client: AsyncClient,
+        ref: EntryRef,
+        entry: QueueEntry,
+        etag: str,
+        duration_s: float,
+        *,
+        clock_lead_ms: int = 0,
     ) -> None:
         self.client, self.ref = client, ref
+        self._clock_lead_ms = clock_lead_ms
         self.is_takeover = bool(entry.claim)
         self.entry = replace(entry, claim=generate_id(), attempts=entry.attempts + 1)
         self._etag, self._duration_ms = etag, round(duration_s * 1000)
-        self.age_ms = now_ms() - entry.created_ms  # The clock may jump during the attempt.
+        self.age_ms = self.read_clock_ms() - entry.created_ms  # The clock may jump later.
         self._end_ms = 0
         self._is_removed = False
         self._writing = asyncio.Lock()  # Each write needs the etag that the previous one returned.
 
+    def read_clock_ms(self) -> int:
+        """Return the current time, without the lead of this gateway's clock."""
+        return now_ms() - self._clock_lead_ms
+
     async def renew(self) -> None:
         """Acquire the claim, or extend it to its full duration. Raises ClaimLostError."""
-        end_ms = now_ms() + self._duration_ms
+        end_ms = self.read_clock_ms() + self._duration_ms
         await self._put(self.entry, end_ms)
         self._end_ms = end_ms
 
@@ -71,7 +86,7 @@ class Claim:
 
         The margin allows for the duration of that step and for the clock skew between gateways.
         """
-        if now_ms() > self._end_ms - self._duration_ms // _RENEWALS_PER_CLAIM:
+        if self.read_clock_ms() > self._end_ms - self._duration_ms // _RENEWALS_PER_CLAIM:
             raise ClaimLostError("the claim could not be renewed")
 
     async def read_chunks(self) -> AsyncGenerator[bytes, None]:
@@ -94,8 +109,8 @@ class Claim:
         """
         entry = replace(self.entry, claim="", last_error=error)
         if not error:
-            entry = replace(entry, attempts=0, created_ms=now_ms())
-        await self._put(entry, now_ms() + round(delay_s * 1000))
+            entry = replace(entry, attempts=0, created_ms=self.read_clock_ms())
+        await self._put(entry, self.read_clock_ms() + round(delay_s * 1000))
 
     async def remove(
         self, write: Callable[[Sequence[DocumentChange]], Awaitable[object]] | None = None

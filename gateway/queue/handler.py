@@ -66,6 +66,7 @@ class QueuePolicy:
 
     `concurrency` limits the attempts in progress per gateway, each of which holds about one chunk
     of its payload in memory. The default of `age_max_s` is Postfix's maximal_queue_lifetime.
+    With `checks_store_clock`, a time has come only if the store's clock has reached it as well.
     """
 
     concurrency: int = 8
@@ -78,3 +79,4 @@ class QueuePolicy:
     claim_s: float = 60.0
     takeover_wait_s: float = 5.0
     attempt_timeout_s: float = 1_200.0
+    checks_store_clock: bool = False

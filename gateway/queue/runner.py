@@ -1,4 +1,8 @@
-"""Finds the due entries of one kind, and runs a bounded number of attempts at a time."""
+"""Finds the due entries of one kind, and runs a bounded number of attempts at a time.
+
+The gateway that commits an entry starts on it at once. Polls find all other entries. They look
+ahead and set timers, so that an entry is attempted when it is due, and not at the following poll.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,19 @@ from typing import Final
 from mailraft.accounts.queue.entries import PREFIX, EntryRef, list_shards, now_ms
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.gateway.common.metrics import GatewayMetrics
-from mailraft.gateway.queue.attempt import EntryProcessor
+from mailraft.gateway.queue.attempt import EntryProcessor, NotDueError
+from mailraft.gateway.queue.backlog import EntryBacklog
 from mailraft.gateway.queue.handler import QueuePolicy
+from mailraft.v1.document_pb2 import DueDocument
 
 log = logging.getLogger(__name__)
 
-WAITING_MAX: Final = 1_024  # Further entries stay in the store until a poll finds them.
-PAGE_SIZE: Final = 64  # A poll takes this many entries per shard, so that no shard is starved.
+PAGE_SIZE: Final = 256
+# A poll must see past the full queue of one account, or that account would delay all others.
+LISTED_PER_SHARD_MAX: Final = 30_000
+LISTED_PER_S_MAX: Final = 500.0  # A long backlog is listed less often.
+TIMERS_MAX: Final = 10_000
+LOOKAHEAD_INTERVALS: Final = 2
 POLL_DEADLINE_S: Final = 3.0
 SHARDS_PER_STEP: Final = 8
 POLLS_PER_S_MAX: Final = 20.0  # An idle gateway polls a cluster with many shards less often.
@@ -35,7 +45,10 @@ class QueueRunner:
         metrics: GatewayMetrics,
     ) -> None:
         self._client, self._kind, self._processor, self._policy = client, kind, processor, policy
-        self._waiting: asyncio.Queue[EntryRef] = asyncio.Queue(WAITING_MAX)
+        self._waiting = EntryBacklog()
+        self._has_more = False  # Whether due entries were left in the store since the last poll.
+        self._timers: dict[EntryRef, asyncio.TimerHandle] = {}
+        self._interval_s = policy.poll_interval_s
         self._known: set[EntryRef] = set()  # These entries are waiting or being processed.
         self._tasks: list[asyncio.Task[None]] = []
         self._attempts: set[asyncio.Task[float]] = set()
@@ -58,13 +71,26 @@ class QueueRunner:
         for attempt in attempts:
             attempt.cancel()
         await asyncio.gather(*self._tasks, *attempts, return_exceptions=True)
+        for timer in self._timers.values():
+            timer.cancel()
 
-    def offer(self, ref: EntryRef) -> None:
-        """Process an entry soon, unless too many are waiting."""
-        if ref not in self._known:
-            with suppress(asyncio.QueueFull):
-                self._waiting.put_nowait(ref)
+    def offer(self, ref: EntryRef, due_ms: int = 0) -> None:
+        """Process an entry from `due_ms` on, or leave it to a poll if too many are waiting."""
+        if timer := self._timers.pop(ref, None):
+            timer.cancel()
+        delay_s = (due_ms - now_ms()) / 1000
+        if delay_s > 0:
+            if due_ms <= self._compute_horizon_ms() and len(self._timers) < TIMERS_MAX:
+                self._timers[ref] = asyncio.get_running_loop().call_later(delay_s, self.offer, ref)
+        elif ref not in self._known:
+            if self._waiting.put(ref):
                 self._known.add(ref)
+            else:
+                self._has_more = True
+
+    def _compute_horizon_ms(self) -> int:
+        """Return the due time beyond which a later poll finds an entry early enough."""
+        return now_ms() + round(LOOKAHEAD_INTERVALS * self._interval_s * 1000)
 
     async def _work(self) -> None:
         while True:
@@ -78,6 +104,10 @@ class QueueRunner:
         """Process one entry, and return how long the worker has to pause."""
         try:
             outcome = await self._processor.process(ref)
+        except NotDueError as error:
+            # The entry still counts as being processed until this method has returned.
+            asyncio.get_running_loop().call_soon(self.offer, ref, error.due_ms)
+            return 0.0
         except errors.MailraftError as error:
             log.warning("%s: the entry stays queued after a store error: %s", ref.entry_id, error)
             return 0.0
@@ -95,67 +125,74 @@ class QueueRunner:
 
     async def _poll_forever(self) -> None:
         while True:
-            interval_s, attempt_count = self._policy.poll_interval_s, self._attempt_count
+            attempt_count = self._attempt_count
+            self._has_more = False
+            listed = 0
             try:
                 shards = await list_shards(self._client)
-                interval_s = max(interval_s, len(shards) / POLLS_PER_S_MAX)
-                # Without the second condition, entries that cannot be claimed would be polled in a
-                # tight loop.
-                if await self._poll(shards) and self._attempt_count > attempt_count:
-                    continue
+                self._interval_s = max(self._policy.poll_interval_s, len(shards) / POLLS_PER_S_MAX)
+                listed = await self._poll(shards)
             except errors.MailraftError as error:
                 self._report_poll(error)
             except Exception:
                 log.exception("cannot poll the %s queue", self._kind)
-            await asyncio.sleep(interval_s * random.uniform(0.75, 1.25))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(listed / LISTED_PER_S_MAX):
+                    await self._waiting.drained.wait()
+            # Without the last condition, entries that cannot be claimed would be polled in a tight
+            # loop.
+            is_idle = self._waiting.drained.is_set()
+            if self._has_more and is_idle and self._attempt_count > attempt_count:
+                continue
+            await asyncio.sleep(self._interval_s * random.uniform(0.75, 1.25))
 
-    async def _poll(self, shards: list[int]) -> bool:
-        """Pass due entries to the workers, and return whether a shard has more of them."""
-        has_more, failure = False, None
+    async def _poll(self, shards: list[int]) -> int:
+        """Offer the entries that are due soon, and return how many were listed."""
+        listed = 0
+        failure = None
         random.shuffle(shards)
         for start in range(0, len(shards), SHARDS_PER_STEP):
-            reads = map(self._read_page, shards[start : start + SHARDS_PER_STEP])
-            for page in await asyncio.gather(*reads):
-                if isinstance(page, errors.MailraftError):
-                    failure = page
-                    continue
-                has_more |= len(page) == PAGE_SIZE
-                random.shuffle(page)  # Otherwise all gateways would compete for the same entry.
-                for ref in page:
-                    await self._wait_for_backlog(PAGE_SIZE)
-                    self.offer(ref)
+            polls = map(self._poll_shard, shards[start : start + SHARDS_PER_STEP])
+            for result in await asyncio.gather(*polls):
+                if isinstance(result, errors.MailraftError):
+                    failure = result
+                else:
+                    listed += result
         self._report_poll(failure)
-        if has_more:
-            await self._wait_for_backlog(1)
-        return has_more
+        return listed
 
-    async def _wait_for_backlog(self, below: int) -> None:
-        """Wait until fewer entries are waiting, but so briefly that new mail starves no retry."""
-        for _ in range(20):
-            if self._waiting.qsize() < below:
-                return
-            await asyncio.sleep(0.05)
-
-    async def _read_page(self, shard: int) -> list[EntryRef] | errors.MailraftError:
+    async def _poll_shard(self, shard: int) -> int | errors.MailraftError:
         # Any replica may answer, because the claim verifies what the listing has found.
         listing = self._client.list_due_documents(
             shard,
             [PREFIX + self._kind],
-            due_by_time_ms=now_ms(),
+            due_by_time_ms=self._compute_horizon_ms(),
             page_size=PAGE_SIZE,
             consistency=Consistency.LOCAL,
             deadline_s=POLL_DEADLINE_S,
         )
-        page: list[EntryRef] = []
+        listed = 0
+        page: list[DueDocument] = []
         try:
             async with aclosing(listing):
                 async for due in listing:
-                    page.append(EntryRef.from_due_document(due))
+                    listed += 1
+                    page.append(due)
                     if len(page) == PAGE_SIZE:
+                        self._offer_page(page)
+                        page.clear()
+                    if listed == LISTED_PER_SHARD_MAX:
+                        self._has_more = True
                         break
         except errors.MailraftError as error:
             return error
-        return page
+        self._offer_page(page)
+        return listed
+
+    def _offer_page(self, page: list[DueDocument]) -> None:
+        random.shuffle(page)  # Otherwise all gateways would compete for the same entry.
+        for due in page:
+            self.offer(EntryRef.from_due_document(due), due.document.due_time_ms)
 
     def _report_poll(self, failure: errors.MailraftError | None) -> None:
         if isinstance(failure, errors.AccountNotAllowedError) and not self._is_poll_denied:

@@ -116,10 +116,10 @@ class WorkQueue:
             change = PutDocument(name, content, expire_time_ms=now_ms() + STAGED_LIFETIME_MS)
             return await write_once(client.write_documents, ref.account_id, [change])
 
-    def notify(self, ref: EntryRef) -> None:
-        """Start on a committed entry without waiting for a poll. An absent entry is ignored."""
+    def notify(self, ref: EntryRef, due_ms: int = 0) -> None:
+        """Start on a committed entry at `due_ms`, without waiting for a poll."""
         if runner := self._runners.get(ref.kind):
-            runner.offer(ref)
+            runner.offer(ref, due_ms)
 
     async def discard(self, prepared: PreparedEntry) -> None:
         """Free the staged chunks of an entry early.

@@ -29,6 +29,7 @@ async def GetDocuments(
     snapshot = await read_levels.read_account(account_id, request.read_options, call)
     view, now_ms = snapshot.view, _get_time_ms(snapshot.view, call)
     response = pb.GetDocumentsResponse(state=snapshot.state, served=snapshot.served)
+    response.time_ms = call.node.wall_ms()
     content_bytes = 0
     for number, name in enumerate(names):
         record = documents.find_document(view, account_id, name, now_ms)

@@ -290,7 +290,12 @@ class GetDocumentsResponse(_message.Message):
     SERVED_FIELD_NUMBER: _builtins.int
     DOCUMENTS_FIELD_NUMBER: _builtins.int
     REMAINING_NAMES_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
+    time_ms: _builtins.int
+    """The time of the read according to the replica's clock, with which a worker can compare due
+    times. It is 0 before version 0.7.0.
+    """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
     @_builtins.property
@@ -308,10 +313,11 @@ class GetDocumentsResponse(_message.Message):
         served: _common_pb2.Served | None = ...,
         documents: _abc.Iterable[Global___Document] | None = ...,
         remaining_names: _abc.Iterable[_builtins.str] | None = ...,
+        time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "remaining_names", b"remaining_names", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["documents", b"documents", "remaining_names", b"remaining_names", "served", b"served", "state", b"state", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
