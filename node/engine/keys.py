@@ -587,6 +587,18 @@ def name_pointer(slot: int, folded: str, name: str = "") -> bytes:
     return name_pointers(slot) + U16.pack(len(encoded)) + encoded + name.encode()
 
 
+FEED_HEAD = _SHARD + b"\x16"
+
+
+def feed_record(sequence: int) -> bytes:
+    """Return the key of a change in the shard's feed."""
+    return _SHARD + b"\x17" + U64.pack(sequence)
+
+
+def parse_feed_sequence(key: bytes) -> int:
+    return int.from_bytes(key[-U64.size :])
+
+
 # ---- state: cold storage -------------------------------------------------------------------------
 
 COLD_SHARD = _SHARD + b"\x0c"

@@ -9,7 +9,7 @@ from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.common.command_policies import POLICIES
 from mailraft.node.common.interfaces import ApplyResult, Entry, EntryKind, Proposal, View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import native_run, rules, shard_clock
+from mailraft.node.mailstore import feed_records, native_run, rules, shard_clock
 from mailraft.node.mailstore.accounts import (
     account_delete,
     accounts,
@@ -22,6 +22,7 @@ from mailraft.node.mailstore.clock import adjust
 from mailraft.node.mailstore.cold import commands as cold
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, UnknownFormatError
+from mailraft.node.mailstore.feed_causes import derive_cause
 from mailraft.node.mailstore.maintenance import derivation, expiry, run_task
 from mailraft.node.mailstore.messages import (
     blobs,
@@ -142,7 +143,14 @@ def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> 
     limit = rules.MESSAGES_PER_COMMAND_MAX
     step = min(command.step_messages or limit, limit)
     context = CommandContext(
-        txn, index, now_ms, command.body_base, command.body_count, window_ms, step
+        txn,
+        index,
+        now_ms,
+        command.body_base,
+        command.body_count,
+        window_ms,
+        step,
+        cause=derive_cause(command),
     )
     try:
         reply = _handle(context, command)
@@ -265,6 +273,7 @@ _IDEMPOTENT_COMMANDS: dict[str, _CommandHandler] = {
     "record_login": logins.record_login,
     "split": splits.apply,
     "cold": cold.apply,
+    "start_feed": feed_records.start,
     "adjust_clock": adjust.apply,
     "reset_request_count": shard_clock.reset_request_count,
     "update_name_pointers": name_pointers.update,

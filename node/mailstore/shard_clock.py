@@ -10,7 +10,7 @@ from __future__ import annotations
 from mailraft.internal.v1 import clock_pb2, command_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import rules
+from mailraft.node.mailstore import feed_records, rules
 from mailraft.node.mailstore.clock import jumps
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
@@ -21,7 +21,7 @@ def advance(txn: Transaction, time_ms: int) -> int:
     """Advance the shard's clock to `time_ms` if that is later, and return the clock's value.
 
     When the clock enters a new time bucket, the stored replies that have left the deduplication
-    window are removed with one range deletion.
+    window are removed with one range deletion, and so are the expired records of the feed.
     """
     clock = txn.read(keys.SHARD_CLOCK, record_pb2.ClockRecord)
     time_ms = min(time_ms, rules.TIME_MAX_MS)
@@ -36,6 +36,7 @@ def advance(txn: Transaction, time_ms: int) -> int:
         if history is not None:
             jumps.record_gap(history, previous_ms, clock.clock_ms)
         _expire_requests(txn, clock, history, oldest)
+        feed_records.trim(txn, clock)
     return clock.clock_ms
 
 

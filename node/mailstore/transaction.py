@@ -243,3 +243,4 @@ class CommandContext(NamedTuple):
     undelete_window_ms: int  # The default for accounts and mailboxes that set no undelete window.
     step_messages: int  # The maximum number of messages that one maintenance step processes.
     delegate: Delegate | None = None  # The rights to which the command is limited.
+    cause: int = 0  # The mailraft.v1.ChangeCause with which the feed records the changes.

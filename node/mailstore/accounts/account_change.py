@@ -7,8 +7,9 @@ from typing import Literal, Protocol
 
 from mailraft.internal.v1 import command_pb2, record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import rules
+from mailraft.node.mailstore import feed_records, rules
 from mailraft.node.mailstore.errors import MailstoreError, mailbox_not_found_error
+from mailraft.node.mailstore.feed_objects import describe_objects
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.queries.deleted_mailboxes import find_clearing_mailboxes
 from mailraft.node.mailstore.transaction import CommandContext
@@ -53,7 +54,17 @@ class AccountChange:
     changes nothing does not consume a MODSEQ.
     """
 
-    __slots__ = ("_changes", "_deleted_mailboxes", "context", "modseq", "prefix", "record", "txn")
+    __slots__ = (
+        "_changes",
+        "_deleted_mailboxes",
+        "_removals",
+        "context",
+        "former_roles",
+        "modseq",
+        "prefix",
+        "record",
+        "txn",
+    )
 
     def __init__(
         self,
@@ -73,6 +84,8 @@ class AccountChange:
         # The kind of change of each object and, for a message, its thread. Entries are in the order
         # of their first change, so the change record is identical on every replica.
         self._changes: dict[_Object, _Change] = {}
+        self._removals: dict[int, list[int]] = {}
+        self.former_roles: dict[int, int] = {}  # The roles of the mailboxes that are being cleared.
 
     def check_state(self, expected: command_pb2.AccountState) -> None:
         """Raise STATE_MISMATCH unless the account is still in the expected state.
@@ -147,6 +160,10 @@ class AccountChange:
         """Stamp a message that was edited in place with the new MODSEQ and record the update."""
         message.modseq = self.modseq
         self.record_updated(_MESSAGE, message.message)
+
+    def record_removal(self, message: int, mailbox: int) -> None:
+        """Record for the feed that a message has left a mailbox."""
+        self._removals.setdefault(message, []).append(mailbox)
 
     def record_document_change(self, name: str, change: record_pb2.ChangeKind.ValueType) -> None:
         self._changes[record_pb2.OBJECT_KIND_DOCUMENT, name] = change, 0
@@ -232,6 +249,10 @@ class AccountChange:
                 else:
                     entry.number = key
             self.txn.put(keys.change(self.prefix, self.modseq), change)
+            objects = describe_objects(
+                self.txn, self.prefix, change, self._removals, self.former_roles
+            )
+            feed_records.append(self.context, self.prefix, self.record, objects)
             if not self.record.trim_due_ms:
                 due_ms = self.context.now_ms + rules.CHANGES_KEPT_MS
                 self.record.trim_due_ms = due_ms

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from itertools import islice
 
-from mailraft.internal.v1 import command_pb2, record_pb2
+from mailraft.internal.v1 import command_pb2, feed_pb2, record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import rules
+from mailraft.node.mailstore import feed_records, rules
 from mailraft.node.mailstore.accounts import logins
 from mailraft.node.mailstore.accounts.account_change import open_account, to_account_state
 from mailraft.node.mailstore.documents import rows as document_rows
@@ -48,6 +48,10 @@ def delete(context: CommandContext, command: command_pb2.DeleteAccount) -> comma
         clearing=True,
     )
     state = to_account_state(record)
+    deletion = feed_pb2.FeedObject(
+        object=record_pb2.OBJECT_KIND_ACCOUNT, change=record_pb2.CHANGE_KIND_DESTROYED
+    )
+    feed_records.append(context, prefix, record, [deletion])
     context.txn.put(keys.tombstone(prefix), tombstone)
     context.txn.delete(keys.account_record(prefix))
     if clear(context, prefix):

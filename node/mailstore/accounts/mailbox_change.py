@@ -237,6 +237,9 @@ def clear(account: AccountChange, number: int, limit: int) -> bool:
     The counters and change rows of the mailbox are not maintained, because no call can read them.
     """
     txn, prefix = account.txn, account.prefix
+    deleted = txn.read(keys.deleted_mailbox_record(prefix, number), record_pb2.MailboxRecord)
+    assert deleted is not None, "only a deleted mailbox is cleared"
+    account.former_roles[number] = deleted.role
     start = keys.uid_mailbox(prefix, number)
     for count, (_, value) in enumerate(txn.scan(start, keys.prefix_end(start))):
         if count >= limit:
@@ -259,6 +262,7 @@ def _remove_message(account: AccountChange, mailbox: int, number: int) -> None:
     membership = memberships.find(message, mailbox)
     assert membership is not None
     memberships.drop_index(account, message, membership)
+    account.record_removal(number, mailbox)
     message.memberships.remove(membership)
     if message.memberships:
         account.record_message_updated(message)

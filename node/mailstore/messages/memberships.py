@@ -85,6 +85,7 @@ def leave(
         account.txn, account.prefix, number, uid, membership.modseq, account.modseq
     )
     drop_index(account, message, membership)
+    account.record_removal(message.message, number)
     message.memberships.remove(membership)
 
 

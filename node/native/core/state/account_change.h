@@ -15,6 +15,14 @@ struct Context {
   int64_t now_ms;
 };
 
+// Returns why a command changes messages, like mailstore/feed_causes.py.
+inline uint32_t derive_cause(const Command& command) {
+  if (command.deliver) return DELIVERED;
+  if (command.modify_keywords) return FLAGS_CHANGED;
+  if (command.move_messages) return MOVED;
+  return command.append->cause ? command.append->cause : uint32_t(APPENDED);
+}
+
 class AccountChange {
  public:
   Transaction& txn;
@@ -28,7 +36,9 @@ class AccountChange {
         prefix(prefix),
         now_ms(context.now_ms),
         record(txn.read_existing<AccountRecord>(keys::account_record(prefix))),
-        modseq(record.modseq) {
+        modseq(record.modseq),
+        cause_(derive_cause(context.command)),
+        has_feed_(txn.read_existing<ClockRecord>(keys::shard_clock()).next_feed_sequence) {
     txn.add(modseq, 1);
   }
 
@@ -75,7 +85,19 @@ class AccountChange {
     }
   }
 
-  void record_message_updated(MessageRecord& message) {
+  // Describes a message for the feed, like mailstore/feed_objects.py. Each message is passed once,
+  // in its final state. `left_mailbox` is 0 unless the message was moved.
+  void add_to_feed(const MessageRecord& message, ChangeKind change, uint32_t left_mailbox = 0) {
+    if (!has_feed_) return;
+    FeedObject object{MESSAGE, change, message.message, message.thread, {}, {}};
+    for (const MembershipRecord& membership : message.memberships)
+      object.mailboxes.push_back(describe_mailbox(membership.mailbox));
+    if (left_mailbox) object.removed_from.push_back(describe_mailbox(left_mailbox));
+    feed_objects_.push_back(std::move(object));
+  }
+
+  void record_message_updated(MessageRecord& message, uint32_t left_mailbox = 0) {
+    add_to_feed(message, UPDATED, left_mailbox);
     message.modseq = modseq;
     record_change(MESSAGE, UPDATED, message.message);
     txn.put(keys::message_record(prefix, message.message), message);
@@ -86,6 +108,7 @@ class AccountChange {
       txn.expect(record.trim_due_ms);  // Otherwise Python must queue a trim task.
       record.modseq = modseq;
       txn.put(keys::change(prefix, modseq), ChangeRecord{FORMAT, std::move(changes_), now_ms});
+      if (has_feed_) append_feed_record();
     }
     txn.put(keys::account_record(prefix), record);
     for (auto& [number, each] : mailboxes_) txn.put(keys::mailbox_record(prefix, number), each);
@@ -97,6 +120,23 @@ class AccountChange {
   }
 
  private:
+  FeedMailboxRecord describe_mailbox(uint32_t number) {
+    auto edited = mailboxes_.find(number);
+    return {number, edited != mailboxes_.end() ? edited->second.role : read_mailbox(number).role};
+  }
+
+  void append_feed_record() {
+    auto clock = txn.read_existing<ClockRecord>(keys::shard_clock());
+    txn.put(keys::feed_record(clock.next_feed_sequence),
+            FeedRecord{FORMAT, keys::parse_account(prefix), record.restore_epoch,
+                       record.creation_index, modseq, now_ms, cause_, std::move(feed_objects_)});
+    txn.add(clock.next_feed_sequence, 1);
+    txn.put(keys::shard_clock(), clock);
+  }
+
+  const uint32_t cause_;
+  const bool has_feed_;
+  vector<FeedObject> feed_objects_;
   std::map<uint32_t, MailboxRecord> mailboxes_;
   std::map<std::pair<uint32_t, Bytes>, uint64_t> keyword_counts_;
   std::set<std::pair<ObjectKind, uint64_t>> changed_;

@@ -60,7 +60,8 @@ struct AppendItem {
 struct Append {
   Bytes account_id;
   vector<AppendItem> items;
-  FIELDS((1, account_id)(2, items))
+  uint32_t cause;
+  FIELDS((1, account_id)(2, items)(7, cause))
 };
 
 struct UidSelection {

@@ -102,6 +102,7 @@ inline StoredMessage store(AccountChange& account, MessageRecord message,
   account.txn.put(keys::message_record(account.prefix, message.message), message);
   account.txn.put_bytes(keys::thread_member(account.prefix, message.thread, message.message), "");
   add_body_reference(account, message);
+  account.add_to_feed(message, CREATED);
   return {message.message, message.thread,     message.body,  std::move(stored_memberships),
           message.modseq,  message.size_bytes, message.sha256};
 }

@@ -93,11 +93,14 @@ constexpr Bytes SHARD = "\xff\xff";
 
 inline Key blob(BodyPosition body) { return join(SHARD, 2, body.index, body.ordinal); }
 inline Key shard_clock() { return join(SHARD, 4); }
+inline Key feed_record(uint64_t sequence) { return join(SHARD, 0x17, sequence); }
 inline Key request_count(uint32_t bucket) { return join(SHARD, 5, bucket); }
 
 inline Key request(uint32_t bucket, Bytes request_id, Bytes account_id) {
   return join(SHARD, 3, bucket, request_id, account_id);
 }
+
+inline Bytes parse_account(Bytes prefix) { return prefix.substr(3); }
 
 // Returns the key family of an account's row, or 0 for a shard-wide row.
 inline char32_t family_of(Bytes key) {

@@ -25,7 +25,7 @@ inline MapOutcome move_messages(AccountChange& account, const MoveMessages& acti
     MembershipRecord* existing = memberships::find(*message, target.mailbox);
     uint32_t uid =
         existing ? existing->uid : memberships::join(account, target, *message, false).uid;
-    account.record_message_updated(*message);
+    account.record_message_updated(*message, source);
     outcome.mapped.push_back(
         {message->message, source_uid, target.mailbox, target.uid_validity, uid});
   }

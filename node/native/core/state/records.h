@@ -1,10 +1,11 @@
-// The stored records of record.proto that the native core reads or writes.
+// The stored records of record.proto and feed.proto that the native core reads or writes.
 #pragma once
 
 #include "../protobuf.h"
 
 enum ObjectKind : uint32_t { MAILBOX = 2, MESSAGE = 3 };
 enum ChangeKind : uint32_t { CREATED = 1, UPDATED = 2 };
+enum ChangeCause : uint32_t { DELIVERED = 1, APPENDED = 2, MOVED = 9, FLAGS_CHANGED = 11 };
 
 struct AccountRecord {
   uint32_t format, restore_epoch;
@@ -108,12 +109,36 @@ struct ChangeRecord {
   FIELDS((1, format)(2, changes)(3, time_ms))
 };
 
+struct FeedMailboxRecord {
+  uint32_t mailbox, role;
+  FIELDS((1, mailbox)(2, role))
+};
+
+struct FeedObject {
+  uint32_t object, change;
+  uint64_t number, thread;
+  vector<FeedMailboxRecord> mailboxes, removed_from;
+  FIELDS((1, object)(2, change)(3, number)(4, thread)(5, mailboxes)(6, removed_from))
+};
+
+struct FeedRecord {
+  uint32_t format;
+  Bytes account_id;
+  uint32_t restore_epoch;
+  uint64_t creation_index, modseq;
+  int64_t time_ms;
+  uint32_t cause;
+  vector<FeedObject> objects;
+  FIELDS((1, format)(2, account_id)(3, restore_epoch)(4, creation_index)(5, modseq)(6, time_ms)
+         (7, cause)(8, objects))
+};
+
 struct ClockRecord {
   uint32_t format;
   int64_t clock_ms;
   uint32_t oldest_bucket;
-  uint64_t request_count;
-  FIELDS((1, format)(2, clock_ms)(3, oldest_bucket)(4, request_count))
+  uint64_t request_count, next_feed_sequence;
+  FIELDS((1, format)(2, clock_ms)(3, oldest_bucket)(4, request_count)(6, next_feed_sequence))
 };
 
 struct RequestRecord {

@@ -636,6 +636,7 @@ class ClockRecord(_message.Message):
     OLDEST_BUCKET_FIELD_NUMBER: _builtins.int
     REQUEST_COUNT_FIELD_NUMBER: _builtins.int
     REQUEST_FLOOR_MS_FIELD_NUMBER: _builtins.int
+    NEXT_FEED_SEQUENCE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     clock_ms: _builtins.int
     """The highest time of any applied command. Only an AdjustClock command decreases it."""
@@ -647,6 +648,10 @@ class ClockRecord(_message.Message):
     """Request IDs before this time are rejected, because their replies were removed before a rewind.
     It is 0 once they have left the deduplication window.
     """
+    next_feed_sequence: _builtins.int
+    """The sequence number of the next FeedRecord, or 0 before StartFeed. It is stored here because
+    nearly every command writes this record anyway.
+    """
     def __init__(
         self,
         *,
@@ -655,10 +660,11 @@ class ClockRecord(_message.Message):
         oldest_bucket: _builtins.int = ...,
         request_count: _builtins.int = ...,
         request_floor_ms: _builtins.int = ...,
+        next_feed_sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "format", b"format", "oldest_bucket", b"oldest_bucket", "request_count", b"request_count", "request_floor_ms", b"request_floor_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_ms", b"clock_ms", "format", b"format", "next_feed_sequence", b"next_feed_sequence", "oldest_bucket", b"oldest_bucket", "request_count", b"request_count", "request_floor_ms", b"request_floor_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,6 +49,10 @@ class RandomShard:
             mail.run(CreateAccount(name), CreateMailbox(name, "A"), CreateMailbox(name, "B"))
         mail.run(SetQuota("bob", quota_messages=rng.choice((9, 99)), quota_bytes=1_000_000))
         self.view = mail.view
+        if rng.random() < 0.5:
+            clock = record_pb2.ClockRecord.FromString(self.view.get(keys.SHARD_CLOCK))
+            clock.next_feed_sequence = 1
+            self.view.apply([Put(keys.SHARD_CLOCK, clock.SerializeToString())])
 
     def pick_mostly(self, common, *rare):
         return self.rng.choice(rare) if self.rng.randrange(60) == 0 else common
@@ -111,7 +115,7 @@ class RandomShard:
         if kind == "append":
             items = [self.mail(n) | self.placement() for n in range(rng.randrange(1, 4))]
             items[0].update(deleted=rng.random() < 0.3, uid=self.pick_mostly(0, 1, 50, 2**32 - 2))
-            return kind, {"account_id": name, "items": items}
+            return kind, {"account_id": name, "items": items, "cause": rng.choice((0, 5))}
         by_uid, mailbox = rng.random() < 0.5, rng.randrange(1, 4)
         ranges = sorted(rng.sample([*range(1, 12), 2**32 - 1], rng.choice((2, 4))))
         chosen = (
