@@ -6,8 +6,9 @@ import re
 from typing import Any
 
 from mailraft.router.core.failures import make_commit_unknown
+from mailraft.router.core.methods import ApiMethod, Route
 from mailraft.v1 import common_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, feature_levels
 
 # This maps request fields to the method parameters that have a different name.
 _PARAMETERS = {
@@ -44,6 +45,19 @@ def is_level_met(served: common_pb2.Served) -> bool:
     """Return whether the response to a write confirms its acknowledgement level."""
     # A leader that is deposed while it waits reports UNKNOWN, which guarantees only QUORUM.
     return served.level_met not in (common_pb2.LEVEL_MET_NO, common_pb2.LEVEL_MET_UNKNOWN)
+
+
+def explain_unknown_method(
+    method: ApiMethod, error: errors.UnimplementedError
+) -> errors.MailraftError:
+    """Replace gRPC's "Method not found" from a server that cannot forward calls to a gateway."""
+    if method.route is not Route.GATEWAY or error.received is not None:
+        return error
+    release = feature_levels.get_first_release(feature_levels.GATEWAY_CALLS)
+    return errors.FeatureNotEnabledError(
+        f"the server does not know {method.name}: upgrade every node and router to {release} or "
+        "newer, then run `mailraft upgrade finalize`"
+    )
 
 
 def to_call_error(

@@ -29,6 +29,7 @@ from mailraft.gateway.delivery.notifications import SuccessNotifier
 from mailraft.gateway.delivery.service import LocalDelivery
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
+from mailraft.gateway.grpc.listener import GrpcListener, GrpcOptions
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import ImapOptions, ImapSettings
 from mailraft.gateway.imap.sharing.pending_moves import PendingMoveHandler
@@ -117,6 +118,7 @@ class GatewayOptions:
     managesieve_options: ManageSieveOptions | None = None
     share_across_domains: bool | None = None  # None selects the stored policy.
     publish_address_settings: bool = False
+    grpc: GrpcOptions | None = None
 
     def get_imap_options(self) -> ImapOptions:
         """Return the options of IMAP. Raises ValueError if they are given in both ways."""
@@ -182,6 +184,7 @@ class Gateway:
         self._listeners = ListenerGroup(
             pool_limits, self._metrics, tls, reuse_port=options.reuse_port, proxy=options.proxy
         )
+        self._grpc = GrpcListener(options.grpc, options.registry) if options.grpc else None
         self._sessions = SessionRegistry()
         self._session_control = SessionControl(mail, self._sessions)
         self._sessions.add_observer(options.mail_log.observe_session)
@@ -291,14 +294,21 @@ class Gateway:
             "postfix_sasl": (options.postfix_sasl, SaslServer(logins).serve),
             "postfix_policy": (options.postfix_policy, policy.serve),
         }
-        bound_addresses = await self._listeners.open(listeners)
+        bound_addresses = dict(await self._listeners.open(listeners))
+        if self._grpc is not None:
+            servicers: list[object] = []
+            bound_addresses["grpc"] = await self._grpc.start(servicers)
         delivery = GatewayDelivery(
             has_lmtp=bool(options.lmtp),
             has_smtp_relay=self._outbox.has_relay,
             time_zone=str(self._filtering.time_zone),
         )
         self._session_control.start(
-            [address for address, _ in listeners.values()], options.domains, delivery
+            [address for address, _ in listeners.values()],
+            options.domains,
+            delivery,
+            grpc_address=self._grpc.advertise_address if self._grpc else "",
+            grpc_client=self._grpc.client if self._grpc else None,
         )
         self._session_control.sweep_groups(logins.groups)
         self._queue.start()
@@ -315,7 +325,12 @@ class Gateway:
         failure = self._readiness.failure
         if not failure and self._domains.failure is not None and not self._domains.is_loaded:
             failure = f"the domains cannot be read: {self._domains.failure}"
-        return {"cluster": failure}
+        if self._grpc is None:
+            return {"cluster": failure}
+        grpc_failure = self._grpc.find_failure()
+        if not grpc_failure and not self._session_control.is_registered:
+            grpc_failure = "the listener has not registered with the cluster"
+        return {"cluster": failure, "grpc": grpc_failure}
 
     def _record_login(self, attempt: LoginAttempt) -> None:
         self._metrics.logins.labels(attempt.listener, attempt.outcome).inc()
@@ -349,7 +364,10 @@ class Gateway:
         for task in self._domain_tasks:
             task.cancel()
         queue_stopped = asyncio.create_task(self._queue.stop(grace_s))
-        await self._listeners.close(grace_s)
+        closing = [self._listeners.close(grace_s)]
+        if self._grpc is not None:
+            closing.append(self._grpc.stop(grace_s))
+        await asyncio.gather(*closing)
         await queue_stopped
         if self._learning is not None:
             await self._learning.close()
@@ -358,5 +376,7 @@ class Gateway:
         for backend in self._options.logins.external_backends:
             await backend.close()
         await self._session_control.close()
+        if self._grpc is not None:
+            await self._grpc.client.close()
         if self._imap_server is not None:
             await self._imap_server.close()

@@ -85,6 +85,8 @@ CHANNEL_OPTIONS: Options = (
 # These options give a channel its own connection. By default, gRPC shares one connection among all
 # channels of a process that have the same address and options.
 OWN_CONNECTION: Options = (("grpc.use_local_subchannel_pool", 1),)
+# Streams and large requests use a connection of their own, so that they do not delay small calls.
+BULK_CONNECTION: Options = (*OWN_CONNECTION, ("grpc.max_send_message_length", -1))
 SERVER_OPTIONS: Options = (
     *_MESSAGE_SIZES,
     *_WINDOWS,

@@ -37,6 +37,7 @@ class Transport:
     def __init__(self, settings: ClientSettings) -> None:
         self._settings = settings
         self.dispatcher: Dispatcher | None = None
+        self.names_caller = False  # Only a client with a router's certificate may set this.
         self._watches: Watches | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # The connections belong to this loop.
@@ -171,7 +172,11 @@ class Transport:
         settings, self._loop = self._settings, asyncio.get_running_loop()
         try:
             self.dispatcher = await Dispatcher.connect(
-                settings.targets, settings.credentials, zone=settings.zone, direct=settings.direct
+                settings.targets,
+                settings.credentials,
+                zone=settings.zone,
+                direct=settings.direct,
+                names_caller=self.names_caller,
             )
         except errors.UnavailableError:
             await asyncio.to_thread(probe_servers, settings.targets, settings.credentials)

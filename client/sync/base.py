@@ -11,7 +11,12 @@ from typing import Any
 
 from mailraft.client import calls, session_updates
 from mailraft.client.content import BodyCompression
-from mailraft.client.failures import LevelNotMetError, is_level_met, to_call_error
+from mailraft.client.failures import (
+    LevelNotMetError,
+    explain_unknown_method,
+    is_level_met,
+    to_call_error,
+)
 from mailraft.client.ids import derive_step_id
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import Consistency, ReadArgs, WriteArgs
@@ -153,7 +158,10 @@ class ClientBase:
             self._attach_principal(request, deadline_s)
         with transport.abort_on_close(), transport.trace(method.name):
             dispatcher = transport.dispatcher
-            return dispatcher.unary(method, request, end_s)
+            try:
+                return dispatcher.unary(method, request, end_s)
+            except errors.UnimplementedError as error:
+                raise explain_unknown_method(method, error) from None
 
     def _read(self, request: Any, args: ReadArgs) -> Any:
         options = self._build_read_options(request.account_id, args, request.read_options)

@@ -47,21 +47,23 @@ class GatewayCall:
 class DelegatingClient(AsyncClient):
     """A client with a router's certificate, which can make unary calls on behalf of a caller."""
 
-    _caller: access.Principal | None = None
+    def __init__(self, servers: Sequence[str], **options: Any) -> None:
+        super().__init__(servers, **options)
+        self._transport.names_caller = True
+        self._caller: access.Principal | None = None
 
     def for_caller(self, caller: access.Principal | None) -> Self:
         """Return a view with the role and name of a caller. The view must not be closed."""
         view = copy.copy(self)
-        view._caller = caller
+        view._caller = None if caller is None else access.Principal(caller.role, caller.name)
         return view
 
     async def _send(self, request: Any, deadline_s: float) -> Any:
         # Small calls are combined into batches that name no caller, so a node cannot check them.
         if self._caller is not None:
             path = get_method(request).path
-            unscoped = access.Principal(self._caller.role, self._caller.name)
-            access.authorize_method(path, unscoped, ())
-            access.authorize_request(path, unscoped, request)
+            access.authorize_method(path, self._caller, ())
+            access.authorize_request(path, self._caller, request)
         with _act_as(self._caller):
             return await super()._send(request, deadline_s)
 
@@ -90,10 +92,8 @@ class ServicerTable:
         call = GatewayCall(caller, self._client.for_caller(caller), end_s)
         request_id = getattr(request, "request_id", b"")
         try:
-            # The gateway's own client may not name a caller, and background tasks would keep it.
-            with _act_as(None):
-                async with asyncio.timeout(end_s - time.monotonic()):
-                    return await handler(request, call)
+            async with asyncio.timeout(end_s - time.monotonic()):
+                return await handler(request, call)
         except errors.CommitUnknownError as error:
             # The error names the request ID of one step, but the caller must repeat its own.
             raise make_commit_unknown(error, request_id) from None

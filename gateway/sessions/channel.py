@@ -41,6 +41,11 @@ class RelayChannel:
         )
         self._has_warned = False
 
+    @property
+    def is_registered(self) -> bool:
+        """Whether one of the current relays has accepted this gateway."""
+        return bool(self._registered)
+
     async def run(self) -> None:
         """Serve queries until cancelled, and follow the relays when their replicas move."""
         streams: dict[Relay, asyncio.Task[None]] = {}

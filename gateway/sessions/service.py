@@ -43,12 +43,18 @@ class SessionControl:
         addresses: Iterable[str],
         domains: Sequence[str] = (),
         delivery: session_pb2.GatewayDelivery | None = None,
+        *,
+        grpc_address: str = "",
+        grpc_client: AsyncClient | None = None,
     ) -> None:
         """Start the background tasks.
 
         The addresses of the gateway's listeners identify it after a crash and a restart. Its
-        local `domains` and its `delivery` settings are reported to administrative tools.
+        local `domains` and its `delivery` settings are reported to administrative tools. Only
+        `grpc_client`, which has the certificate of the gRPC listener, may register its address.
         """
+        if grpc_address:
+            addresses = [*addresses, grpc_address]
         gateway = session_pb2.GatewayInstance(
             id=secrets.token_hex(16),
             host=socket.gethostname(),
@@ -56,10 +62,16 @@ class SessionControl:
             restart_key=hashlib.sha256(repr(sorted(addresses)).encode()).hexdigest(),
             domains=domains if len(domains) <= limits.GATEWAY_DOMAINS_MAX else (),
             delivery=delivery,
+            grpc_address=grpc_address,
         )
-        self._channel = RelayChannel(self._client, gateway, self._queries.execute)
+        self._channel = RelayChannel(grpc_client or self._client, gateway, self._queries.execute)
         jobs = (self._channel.run(), self._revocations.sweep(), self.last_logins.run())
         self._tasks = [asyncio.create_task(job) for job in jobs]
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the cluster knows this gateway."""
+        return self._channel is not None and self._channel.is_registered
 
     def sweep_groups(self, groups: GroupSynchronizer) -> None:
         """Keep the external groups of the users who have a session current. Call `start` first."""

@@ -44,6 +44,7 @@ from mailraft.node.services.watching.watch_shard import WatchShardHandler
 from mailraft.node.services.writing import append, delivery, expunge, keywords, moves, waiting
 from mailraft.node.services.writing import documents as document_writes
 from mailraft.node.services.writing.uploads import UploadHandler
+from mailraft.wire import method_policies
 from mailraft.wire.server import tunnel
 from mailraft.wire.server.health import add_health_service
 from mailraft.wire.server.reflection import add_reflection_service
@@ -155,5 +156,8 @@ async def register(
         server.add_generic_rpc_handlers(tuple(wrap(handlers, stopping)))
     server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
     names = [each.descriptor.full_name for each in services]
+    if wrap is not None:
+        forwarded = method_policies.load_gateway_methods().values()
+        names += {each.descriptor.containing_service.full_name for each in forwarded} - set(names)
     add_reflection_service(server, (*names, tunnel.SERVICE, health.SERVICE_NAME))
     return await add_health_service(server, names)

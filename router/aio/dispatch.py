@@ -87,6 +87,7 @@ class Dispatcher:
         direct: False if the nodes of the map are routers, which forward each request themselves.
         pool: An existing connection pool to use.
         seeds: Addresses to query for the map if none of the known nodes has a newer one.
+        names_caller: Whether requests name the caller of the current task, as only a router may.
     """
 
     def __init__(
@@ -100,7 +101,9 @@ class Dispatcher:
         direct: bool = True,
         pool: ConnectionPool | None = None,
         seeds: Sequence[str] = (),
+        names_caller: bool = True,
     ) -> None:
+        self._names_caller = names_caller
         self.nodes = AsyncClusterView(
             cluster_map,
             pool or ConnectionPool(credentials),
@@ -122,6 +125,7 @@ class Dispatcher:
         *,
         zone: str = "",
         direct: bool = True,
+        names_caller: bool = False,
     ) -> Dispatcher:
         """Return a dispatcher that uses the cluster map of the first node or router that responds.
 
@@ -131,7 +135,14 @@ class Dispatcher:
         try:
             if direct:
                 cluster_map = await run_query(pool, MapQuery(addresses))
-                return cls(cluster_map, credentials, zone=zone, pool=pool, seeds=addresses)
+                return cls(
+                    cluster_map,
+                    credentials,
+                    zone=zone,
+                    pool=pool,
+                    seeds=addresses,
+                    names_caller=names_caller,
+                )
             capabilities = await run_query(pool, CapabilitiesQuery(addresses))
             placeholder_map = make_placeholder_map(addresses, capabilities)
 
@@ -145,6 +156,7 @@ class Dispatcher:
                 capabilities=capabilities,
                 direct=False,
                 pool=pool,
+                names_caller=names_caller,
             )
         except BaseException:
             await pool.close()
@@ -267,7 +279,7 @@ class Dispatcher:
             plan: AttemptPlan,
         ) -> tuple[AsyncGenerator[Message, None], Message | None]:
             remaining_s = None if deadline_s is None else max(0.001, deadline_s - time.monotonic())
-            metadata = (*nodes.make_metadata(), *access.build_forwarding_metadata(method.path))
+            metadata = (*nodes.make_metadata(), *self._build_caller_metadata(method))
             node = nodes.pool.get_connection(plan.endpoint.address, streams=True)
             responses = node.stream(method, request, remaining_s, metadata)
             try:
@@ -337,6 +349,9 @@ class Dispatcher:
                 case FetchMap(timeout_s):
                     await nodes.refresh(timeout_s)
             step = call.next_step()
+
+    def _build_caller_metadata(self, method: ApiMethod) -> tuple[tuple[str, str], ...]:
+        return access.build_forwarding_metadata(method.path) if self._names_caller else ()
 
     # ---- calls to one shard ----------------------------------------------------------------------
 
@@ -412,11 +427,15 @@ class Dispatcher:
                 if level is None:
                     metadata = (
                         *nodes.make_metadata(),
-                        *access.build_forwarding_metadata(small_call.method.path),
+                        *self._build_caller_metadata(small_call.method),
                         *tracing.build_metadata(),
                     )
+                    is_large = (
+                        small_call.size_bytes > limits.RPC_MAX_BYTES
+                        and small_call.method.route is Route.GATEWAY
+                    )
                     with balancer.loads.measure_attempt(address, sampled=bool(call.hedge_key)):
-                        return await nodes.pool.get_connection(address).unary(
+                        return await nodes.pool.get_connection(address, streams=is_large).unary(
                             small_call.method,
                             small_call.request,
                             plan.timeout_s,

@@ -266,12 +266,13 @@ class ConnectionPool:
         Its channel connects on first use.
 
         With `streams`, a separate connection is returned. HTTP/2 limits the concurrent streams of a
-        connection, so long-lived streams could otherwise block unary calls.
+        connection, so long-lived streams could otherwise block unary calls. Only that connection
+        can send a request that is larger than RPC_MAX_BYTES.
         """
         self._reload_certificates()
         connection = self._nodes.get((address, streams))
         if connection is None:
-            options = wire_credentials.OWN_CONNECTION if streams else ()
+            options = wire_credentials.BULK_CONNECTION if streams else ()
             channel = wire_credentials.open_channel(
                 self._resolve(address), self._credentials, options
             )

@@ -27,7 +27,7 @@ from mailraft.router.core.map_refresh import (
     MapRefresh,
     ServerQuery,
 )
-from mailraft.router.core.methods import ApiMethod
+from mailraft.router.core.methods import ApiMethod, Route
 from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.core.table import ClusterTopology, WrongClusterError
 from mailraft.v1 import cluster_pb2
@@ -258,11 +258,11 @@ class BlockingClusterView:
                 raise errors.FailedPreconditionError(CLIENT_CLOSED)
             stub = self._callables.get((address, method.path))
             if stub is None:
-                # Streams use a separate connection, as they do in mailraft.router.aio.pool.
-                streams = method.kind != "unary_unary"
+                # Streams and requests that may be large use a separate connection.
+                streams = method.kind != "unary_unary" or method.route is Route.GATEWAY
                 channel = self._channels.get((address, streams))
                 if channel is None:
-                    options = wire_credentials.OWN_CONNECTION if streams else ()
+                    options = wire_credentials.BULK_CONNECTION if streams else ()
                     channel = wire_credentials.open_sync_channel(
                         address, self._credentials, options
                     )

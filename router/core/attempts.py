@@ -59,7 +59,8 @@ class Destination(NamedTuple):
     mutation: bool = False
     idempotent: bool = True
     replica_id: int = 0
-    # If set, one attempt may use the entire deadline, because the write waits for replicas.
+    # If set, one attempt may use the entire deadline: a write waits for replicas, or a login for
+    # the throttle.
     uses_full_deadline: bool = False
     # Any replica can serve a default read, but only the leader does so without a round trip.
     is_default_read: bool = False
@@ -88,6 +89,7 @@ _INFORMATIVE = (
     errors.ReplicaLaggingError,
     errors.ColdStorageUnavailableError,
     errors.BlobCorruptError,
+    errors.GatewayUnavailableError,
 )
 # These are the labels in the retry metrics for errors that have no reason in the API.
 _TRANSPORT_ERROR_LABELS: Mapping[type[errors.MailraftError], str] = {
@@ -294,6 +296,11 @@ class AttemptHistory:
             # Another node may reach the bucket, or have the key or the copy that this one lacks.
             is_any = self.destination.target is ReplicaTarget.ANY
             return is_any and self.rounds == 0 and has_untried()
+        if isinstance(error, errors.GatewayUnavailableError):
+            # Another node may reach a gateway.
+            return self.rounds == 0 and has_untried()
+        if isinstance(error, errors.DeadlineExceededError) and self.destination.uses_full_deadline:
+            return self.destination.mutation  # A login must not be counted twice.
         if isinstance(error, errors.OverloadedError):
             # An overloaded leader is not sent more requests, but another replica may have capacity
             # for a read.

@@ -37,6 +37,8 @@ def find_destination(topology: ClusterTopology, method: ApiMethod, request: Mess
             _prefers_leader(topology, options),
             is_default_read(options, topology.policy),
         )
+    if method.route is Route.GATEWAY:
+        return _make_gateway_destination(method, request)
     if method.route in (Route.READ, Route.WRITE):
         shard = topology.find_shard(get_account_id(request))
     elif method.route in {Route.SHARD, Route.EVERY_SHARD}:
@@ -70,6 +72,19 @@ def _make_read_destination(shard: int, to_leader: bool, is_default: bool) -> Des
     return Destination(shard, target, is_default_read=is_default)
 
 
+def _make_gateway_destination(method: ApiMethod, request: Message) -> Destination:
+    """Return the destination of a call that any node or router forwards to a gateway."""
+    return Destination(
+        CLUSTER,
+        ReplicaTarget.ANY,
+        Duration.LONG,
+        mutation=method.mutation,
+        idempotent=is_idempotent(method, request),
+        # A gateway delays a failed login, and would count a second attempt as another failure.
+        uses_full_deadline=method.duration is Duration.LONG and not method.mutation,
+    )
+
+
 def get_routed_account(method: ApiMethod, request: Message) -> str:
     """Return the account that determines the shard of a request, or "" if there is none."""
     return get_account_id(request) if method.route in (Route.READ, Route.WRITE) else ""
@@ -81,6 +96,8 @@ def find_router_destination(
     """Return the destination of a request that is sent through routers, any of which can forward
     it.
     """
+    if method.route is Route.GATEWAY:
+        return _make_gateway_destination(method, request)
     options = getattr(request, "write_options", None)
     return Destination(
         CLUSTER,

@@ -107,6 +107,7 @@ def _build_methods() -> dict[str, ApiMethod]:
             coalesced=route is Route.READ and not policy.long_running and bool(batch_field),
             uses_default_level="read_options" in rpc.input_type.fields_by_name
             and rpc.name not in _STRICT_READS
+            and route is not Route.GATEWAY  # The gateway's own reads fall back.
             and rpc.containing_service.name != "SessionService",  # Sessions are not replicated.
         )
     return methods

@@ -6,6 +6,8 @@ authorized and limited the call, as that of a router would.
 
 The second node treats the first as a router, but only for the mail methods that a router may call
 under its own name. A node's certificate therefore opens no method that is reserved for operators.
+
+The calls of ROUTE_GATEWAY are an exception: they are forwarded for every caller, to a gateway.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ from mailraft.router.aio.pool import ConnectionPool
 from mailraft.router.core.destinations import find_destination
 from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_batched_method
 from mailraft.router.server import large_messages
-from mailraft.router.server.handlers import Context, make_handler
+from mailraft.router.server.gateway_calls import GatewayForwarder
+from mailraft.router.server.handlers import Context, make_gateway_handler, make_handler
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import errors, feature_levels, limits, metadata
 from mailraft.wire.credentials import AnyCredentials
@@ -78,8 +81,10 @@ class Forwarder:
             credentials, metadata=((access.FORWARDED_KEY, "1"),), resolve=node.resolve_address
         )
         self._dispatcher = Dispatcher(node.get_map(), credentials, pool=pool)
+        self._gateways = GatewayForwarder(self._dispatcher.nodes, credentials)
 
     async def close(self) -> None:
+        await self._gateways.close()
         await self._dispatcher.close()
 
     def wrap_handlers(self, services: Sequence[Any], stopping: asyncio.Event) -> list[Any]:
@@ -88,6 +93,7 @@ class Forwarder:
         for path in access.FORWARDABLE & METHODS.keys():
             method, name = METHODS[path], _MethodName(path)
             if method.route is Route.GATEWAY:
+                by_service.setdefault(method.service, {})[method.name] = self._wrap_gateway(method)
                 continue
             local = next(filter(None, (each.service(name) for each in services)))
             remote = make_handler(self._dispatcher, method, stopping)
@@ -103,6 +109,17 @@ class Forwarder:
                 behavior, local.request_deserializer, local.response_serializer
             )
         return [grpc.method_handlers_generic_handler(*each) for each in by_service.items()]
+
+    def _wrap_gateway(self, method: ApiMethod) -> Any:
+        remote: Any = make_gateway_handler(self._dispatcher, method, self._gateways)
+
+        async def call(request: Any, context: Context) -> Any:
+            await self._update_map()
+            return await remote.unary_unary(request, context)
+
+        return grpc.unary_unary_rpc_method_handler(
+            call, remote.request_deserializer, remote.response_serializer
+        )
 
     def _wrap_unary(self, method: ApiMethod, local: Behavior, remote: Behavior) -> Behavior:
         async def call(request: Any, context: Context) -> Any:
@@ -170,10 +187,15 @@ class Forwarder:
         """Return whether a call may be forwarded, and if so update the dispatcher's map."""
         if metadata.is_routed(context.invocation_metadata()):
             return False
+        current = await self._update_map()
+        return current.feature_level >= feature_levels.FORWARDING
+
+    async def _update_map(self) -> cluster_pb2.ClusterMap:
+        """Give the node's current map to the dispatcher, and return it."""
         current = self._node.get_map()
         if current.epoch > self._dispatcher.table.epoch:
             await self._dispatcher.nodes.install(current)
-        return current.feature_level >= feature_levels.FORWARDING
+        return current
 
     def _is_local(self, method: ApiMethod, request: Any) -> bool:
         """Return whether this node has the replicas, or the leaders, that a request needs."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any, TypeVar
 
@@ -12,10 +13,11 @@ from google.protobuf.message import Message
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.uploads import upload
 from mailraft.router.aio.watch import Watches
-from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_account_id
+from mailraft.router.core.methods import METHODS, ApiMethod, Duration, Route, get_account_id
 from mailraft.router.server import buffered_uploads, downloads, large_messages
+from mailraft.router.server.gateway_calls import GatewayForwarder, ServeGatewayCall
 from mailraft.v1 import blob_pb2, change_pb2, delivery_pb2
-from mailraft.wire import errors, metadata, principals
+from mailraft.wire import errors, feature_levels, limits, metadata, principals
 from mailraft.wire.deadlines import MARGIN_S, compute_time_budget
 from mailraft.wire.server import access
 from mailraft.wire.server.incoming import RequestStream, drain
@@ -25,14 +27,21 @@ Context = Any  # This stands for grpc.aio.ServicerContext, which is generic only
 
 
 def make_handlers(
-    dispatcher: Dispatcher, stopping: asyncio.Event
+    dispatcher: Dispatcher,
+    stopping: asyncio.Event,
+    gateway: GatewayForwarder | ServeGatewayCall | None = None,
 ) -> tuple[grpc.GenericRpcHandler[Any, Any], ...]:
-    """Return the gRPC handlers that forward every method in the method table to the dispatcher."""
+    """Return the gRPC handlers that forward every method in the method table to the dispatcher.
+
+    The calls of ROUTE_GATEWAY go to `gateway` instead, if it is given.
+    """
     by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
     for method in METHODS.values():
-        by_service.setdefault(method.service, {})[method.name] = make_handler(
-            dispatcher, method, stopping
-        )
+        if method.route is Route.GATEWAY and gateway is not None:
+            handler = make_gateway_handler(dispatcher, method, gateway)
+        else:
+            handler = make_handler(dispatcher, method, stopping)
+        by_service.setdefault(method.service, {})[method.name] = handler
     return tuple(
         grpc.method_handlers_generic_handler(service, table)
         for service, table in by_service.items()
@@ -66,6 +75,30 @@ def make_handler(
         request_deserializer=method.request.FromString,
         response_serializer=method.response.SerializeToString,
     )
+
+
+def make_gateway_handler(
+    dispatcher: Dispatcher, method: ApiMethod, gateway: GatewayForwarder | ServeGatewayCall
+) -> grpc.RpcMethodHandler[Any, Any]:
+    """Return the handler of a method of ROUTE_GATEWAY, which forwards or serves its calls."""
+
+    async def call(request: Message, context: Context) -> Message:
+        check_account(context, request)
+        level = dispatcher.table.topology.feature_level or feature_levels.FIRST
+        feature_levels.require(feature_levels.GATEWAY_CALLS, level)
+        remaining_s = context.time_remaining()
+        if remaining_s is None and (method.mutation or method.duration is Duration.LONG):
+            remaining_s = limits.DEADLINE_MAX_MS / 1000
+        end_s = time.monotonic() + compute_time_budget(remaining_s)
+        if not isinstance(gateway, GatewayForwarder):
+            return await gateway(method, request, end_s)
+        if access.FORWARDED_KEY in dict(context.invocation_metadata() or ()):
+            # Forwarding the call again could send it in a circle.
+            raise errors.GatewayUnavailableError("its address belongs to a node or a router")
+        return await gateway.forward(method, request, end_s)
+
+    make: Callable[..., grpc.RpcMethodHandler[Any, Any]] = grpc.unary_unary_rpc_method_handler
+    return make(call, method.request.FromString, method.response.SerializeToString)
 
 
 def _make_unary_handler(dispatcher: Dispatcher, method: ApiMethod) -> Callable[..., Any]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import grpc
@@ -16,9 +16,10 @@ from prometheus_client import CollectorRegistry
 
 from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.aio.dispatch import Dispatcher
-from mailraft.router.aio.follow import follow_cluster_map
+from mailraft.router.aio.follow import RETRY_S, follow_cluster_map
 from mailraft.router.aio.nodes import Refresh
 from mailraft.router.core.methods import SERVICES
+from mailraft.router.server.gateway_calls import GatewayForwarder, ServeGatewayCall
 from mailraft.router.server.handlers import make_handlers
 from mailraft.router.server.readiness import NodeContact
 from mailraft.v1 import cluster_pb2
@@ -51,18 +52,37 @@ class RouterServer:
         dispatcher: Dispatcher,
         servicer: HealthServicer,
         stopping: asyncio.Event,
+        gateways: GatewayForwarder | None = None,
+        *,
+        is_started: bool = True,
     ) -> None:
+        self._gateways = gateways
+        self._is_started = is_started
         self.port = port
         self.dispatcher = dispatcher
         self._server = server
         self._health, self._stopping = servicer, stopping
-        self._following = asyncio.create_task(follow_cluster_map(dispatcher.nodes))
+        self._following = asyncio.create_task(self._follow_map())
         self._contact = NodeContact(dispatcher.nodes)
         self._probing = asyncio.create_task(self._contact.run())
 
     def checks(self) -> Mapping[str, str]:
         """Return the readiness checks by name, each with its failure message or "" if it passes."""
-        return {"serving": "", "nodes": "" if self._contact.is_established else "no node responds"}
+        return {
+            "serving": "" if self._is_started else "no server has sent the cluster map",
+            "nodes": "" if self._contact.is_established else "no node responds",
+        }
+
+    async def _follow_map(self) -> None:
+        nodes = self.dispatcher.nodes
+        while not self._is_started:
+            await nodes.refresh()
+            if nodes.table.epoch:
+                await self._server.start()
+                self._is_started = True
+            else:
+                await asyncio.sleep(RETRY_S)
+        await follow_cluster_map(nodes)
 
     async def wait(self) -> None:
         """Wait until the router has stopped."""
@@ -81,7 +101,11 @@ class RouterServer:
         self._following.cancel()
         self._probing.cancel()
         await asyncio.wait([self._following, self._probing])
+        if not self._is_started:
+            await self._server.start()  # gRPC releases only the port of a server that has started.
         await self._server.stop(grace_s)
+        if self._gateways is not None:
+            await self._gateways.close()
         await self.dispatcher.close()
 
 
@@ -100,6 +124,8 @@ async def serve(
     account_key: bytes = b"",
     connections_max: int = wire_credentials.CONNECTIONS_MAX,
     caller_limits: CallerLimits | None = None,
+    seeds: Sequence[str] = (),
+    serve_gateway_call: ServeGatewayCall | None = None,
 ) -> RouterServer:
     """Start a router and return it.
 
@@ -117,9 +143,12 @@ async def serve(
         account_key: The key that hashes account ids in the ordinary log. By default it is random.
         connections_max: The number of connections beyond which new connections are closed.
         caller_limits: The limits that apply to each caller. None selects the defaults.
+        seeds: Servers that have the map. With them, `cluster_map` may be a placeholder, and calls
+            are accepted once the real map has arrived.
+        serve_gateway_call: Serves the calls of ROUTE_GATEWAY. By default, they are forwarded.
     """
     dispatcher = Dispatcher(
-        cluster_map, credentials, refresh=refresh, capabilities=capabilities, zone=zone
+        cluster_map, credentials, refresh=refresh, capabilities=capabilities, zone=zone, seeds=seeds
     )
     calls = RpcMetrics(registry or CollectorRegistry())
     if registry is not None:
@@ -137,9 +166,13 @@ async def serve(
     )
     stopping = asyncio.Event()
     servicer = await add_health_service(server, SERVICES)
-    served = make_handlers(dispatcher, stopping)
+    gateways = GatewayForwarder(dispatcher.nodes, credentials)
+    served = make_handlers(dispatcher, stopping, serve_gateway_call or gateways)
     server.add_generic_rpc_handlers((*served, tunnel.create_handler(served, stopping)))
     add_reflection_service(server, (*SERVICES, tunnel.SERVICE, health.SERVICE_NAME))
     port = wire_credentials.add_port(server, address, credentials)
-    await server.start()
-    return RouterServer(server, port, dispatcher, servicer, stopping)
+    if not seeds:
+        await server.start()
+    return RouterServer(
+        server, port, dispatcher, servicer, stopping, gateways, is_started=not seeds
+    )

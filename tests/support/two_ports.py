@@ -22,6 +22,7 @@ import mailraft.v1
 from mailraft.cluster.control.member import ClusterMember
 from mailraft.cluster.control.topology import mapfile
 from mailraft.cluster.control.topology.maps import ClusterMaps
+from mailraft.cluster.local import ports
 from mailraft.cluster.ops.certs import authority
 from mailraft.node.server import NodeOptions
 from mailraft.router.server import service
@@ -56,11 +57,13 @@ async def serve_node_and_router(
 ) -> AsyncIterator[ServingPorts]:
     """Run a node and a router, each with its own audit log."""
     authority.ensure(directory / "certs", authority.names_of([1]))
-    only_node = cluster_pb2.Node(id=1, name="n1", address="127.0.0.1:0", weight_milli=1000)
+    # The node must know its own address from the start, in order to forward calls.
+    address = f"{ports.LOOPBACK}:{ports.choose(1)[0]}"
+    only_node = cluster_pb2.Node(id=1, name="n1", address=address, weight_milli=1000)
     cluster_map = mapfile.make([only_node], 1)
     options = NodeOptions(
         data_dir=directory / "data",
-        listen_address="127.0.0.1:0",
+        listen_address=address,
         credentials=Credentials(directory / "certs", "node-1"),
         registry=CollectorRegistry(),
         audit_file=directory / "node.audit.jsonl",
@@ -68,7 +71,7 @@ async def serve_node_and_router(
         connections_max=connections_max,
     )
     node = ClusterMember(options, ClusterMaps(cluster_map, 1))
-    cluster_map.nodes[0].address = await node.start()
+    await node.start()
     router = await service.serve(
         cluster_map,
         Credentials(directory / "certs", "router"),

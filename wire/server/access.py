@@ -83,15 +83,15 @@ TABLE: Mapping[str, frozenset[Role]] = {
     **{path: _convert_roles(method.policy) for path, method in _METHODS.items()},
     **dict.fromkeys(_STANDARD_PATHS, ALL_ROLES),
 }
-# A node forwards only calls for mail that a router may make under its own name. Its certificate
-# thus never gives access to an operator's methods.
+# A node forwards only calls for mail that a router may make under its own name, and the calls
+# for gateways. Its certificate thus never gives access to an operator's methods.
 FORWARDABLE = frozenset(
     path
     for path, method in method_policies.load_methods(method_policies.PUBLIC_PACKAGE).items()
     if Role.ROUTER in TABLE[path]
     and Role.NODE not in TABLE[path]
     and method.descriptor.containing_service.name != "SessionService"
-)
+).union(method_policies.load_gateway_methods())
 _AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
 _CREATE_ACCOUNT = "/mailraft.v1.AccountService/CreateAccount"

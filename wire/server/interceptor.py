@@ -281,6 +281,8 @@ class _InterceptedMethod:
             raw = context.request
         elif self._content_path and not metadata.is_routed(context.invocation_metadata()):
             return await large_requests.receive_mail_request(context, open_call, self._content_path)
+        elif kind := large_requests.GATEWAY_REQUESTS.get(self._path):
+            return await large_requests.receive_gateway_request(context, open_call, kind)
         else:
             raw = await receive_request(context, usage, bytes_max)
         open_call.hold(len(raw))

@@ -8,11 +8,14 @@ server can work on it. Further requests wait at the sender, under HTTP/2 flow co
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
 from mailraft.v1 import delivery_pb2 as pb
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, feature_levels, limits, method_policies
 from mailraft.wire.server.incoming import REQUEST_MAX_BYTES, receive_request
 from mailraft.wire.server.rate_limits import OpenCall
 
@@ -29,6 +32,16 @@ CONTENT_PATHS: Final = {
         pb.Content.RAW_FIELD_NUMBER,
     ),
 }
+# These calls to a gateway can contain a message or its attachments. The value is the request type.
+GATEWAY_REQUESTS: Final = {
+    path: method.descriptor.input_type
+    for path, method in method_policies.load_gateway_methods().items()
+    if any(
+        field.type == FieldDescriptor.TYPE_BYTES and field.name != "request_id"
+        for each in feature_levels.reachable(method.descriptor.input_type)
+        for field in each.fields
+    )
+}
 WAIT_MAX_S = 120.0  # This limits the time from the start of a call until the server works on it.
 FIELDS_MAX = 60_000  # A valid request has fewer fields along these paths.
 
@@ -41,13 +54,22 @@ async def receive_mail_request(context: Any, open_call: OpenCall, path: tuple[in
 
     Raises OverloadedError after WAIT_MAX_S, and the errors of `receive_request`.
     """
+    return await _receive(context, open_call, partial(check_mostly_content, path=path))
+
+
+async def receive_gateway_request(context: Any, open_call: OpenCall, kind: Descriptor) -> bytes:
+    """Read the serialized request of a method in GATEWAY_REQUESTS, and reserve its memory."""
+    return await _receive(context, open_call, partial(check_field_count, kind=kind))
+
+
+async def _receive(context: Any, open_call: OpenCall, check: Callable[[bytes], None]) -> bytes:
     try:
         async with asyncio.timeout(WAIT_MAX_S), open_call.receiving_mail:
             raw = await receive_request(context, None, None)
             if len(raw) <= REQUEST_MAX_BYTES:
                 open_call.hold(len(raw))
             else:
-                check_mostly_content(raw, path)
+                check(raw)
                 await open_call.hold_large()
             return raw
     except TimeoutError:
@@ -78,22 +100,54 @@ def check_mostly_content(raw: bytes, path: tuple[int, ...]) -> None:
     )
 
 
+def check_field_count(raw: bytes, kind: Descriptor) -> None:
+    """Raise LimitReachedError if a request has so many values that parsing would inflate it."""
+    count = 0
+    pending = [(memoryview(raw), kind)]
+    try:
+        while pending:
+            data, parent = pending.pop()
+            for number, value in _split_fields(data):
+                count += 1
+                field = parent.fields_by_number.get(number)
+                if field is not None and value:
+                    if field.message_type is not None:
+                        pending.append((value, field.message_type))
+                    elif field.type not in (field.TYPE_BYTES, field.TYPE_STRING):
+                        count += len(value)  # Each byte of a packed list can be a number.
+                if count > FIELDS_MAX:
+                    raise errors.LimitReachedError(
+                        f"a request of more than {limits.RPC_MAX_BYTES} bytes may have at most "
+                        f"{FIELDS_MAX} fields",
+                        metadata={"limit": "message_bytes", "max": str(REQUEST_MAX_BYTES)},
+                    )
+    except (LookupError, ValueError):
+        raise errors.BadFieldError("cannot parse the request") from None
+
+
 def _measure_fields(data: memoryview, path: tuple[int, ...]) -> Iterator[int]:
     """Yield the size of each field at the end of `path`, and 0 for each field on the way."""
+    for number, value in _split_fields(data):
+        yield 0
+        if number == path[0] and value is not None:
+            yield from _measure_fields(value, path[1:]) if path[1:] else (len(value),)
+
+
+def _split_fields(data: memoryview) -> Iterator[tuple[int, memoryview | None]]:
+    """Yield the number of each field of a message, with its value if it is length-delimited."""
     offset = 0
     while offset < len(data):
-        yield 0
+        value = None
         tag, offset = _read_varint(data, offset)
         if tag & 7 == _VARINT:
             _, offset = _read_varint(data, offset)
         elif tag & 7 == _LENGTH_DELIMITED:
             size_bytes, start = _read_varint(data, offset)
             offset = start + size_bytes
-            if tag >> 3 == path[0]:
-                value = data[start:offset]
-                yield from _measure_fields(value, path[1:]) if path[1:] else (len(value),)
+            value = data[start:offset]
         else:
             offset += _FIXED_BYTES[tag & 7]
+        yield tag >> 3, value
 
 
 def _read_varint(data: memoryview, offset: int) -> tuple[int, int]:

@@ -1,0 +1,138 @@
+"""Forwards the calls of ROUTE_GATEWAY from a node or a router to the gRPC listener of a gateway.
+
+A call goes to another gateway if the first one is unreachable, stops or no longer answers probes.
+It is never repeated merely because it is slow: a gateway delays a wrong password on purpose, and
+the login would be counted twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from google.protobuf.message import Message
+
+from mailraft.router.aio.nodes import AsyncClusterView
+from mailraft.router.aio.pool import ConnectionPool
+from mailraft.router.core.failures import (
+    AttemptTimeoutError,
+    ConnectFailedError,
+    LostError,
+    make_commit_unknown,
+)
+from mailraft.router.core.methods import ApiMethod, is_idempotent
+from mailraft.router.server.gateway_directory import GatewayDirectory
+from mailraft.wire import errors, limits, tracing
+from mailraft.wire.credentials import AnyCredentials
+from mailraft.wire.server import access
+
+PROBE_INTERVAL_S: Final = 1.0  # A gateway is probed at this interval while a call waits for it.
+PAUSE_FIRST_S: Final = 0.02
+PAUSE_MAX_S: Final = 0.25
+# This limits the harm of a request that makes every gateway crash.
+LOST_ATTEMPTS_MAX: Final = 3
+_NOT_SERVED: Final = (ConnectFailedError, errors.GatewayUnavailableError)
+
+# This function serves a request of the current caller before a deadline on the monotonic clock.
+ServeGatewayCall = Callable[[ApiMethod, Message, float], Awaitable[Message]]
+
+
+class GatewayForwarder:
+    """Sends each call to one of the registered listeners, with the identity of its caller."""
+
+    def __init__(self, nodes: AsyncClusterView, credentials: AnyCredentials) -> None:
+        self._pool = ConnectionPool(credentials, metadata=((access.FORWARDED_KEY, "1"),))
+        self._directory = GatewayDirectory(nodes, self._pool)
+
+    async def close(self) -> None:
+        await self._directory.close()
+        await self._pool.close()
+
+    async def forward(self, method: ApiMethod, request: Message, end_s: float) -> Message:
+        """Return a gateway's response to a request, or raise its error.
+
+        Raises GatewayUnavailableError if no gateway has served the request, and CommitUnknownError
+        if a gateway has failed while it was serving a mutation.
+        """
+        lost: list[str] = []
+        try:
+            return await self._try_gateways(method, request, end_s, lost)
+        except errors.MailraftError as error:
+            is_temporary = error.retryable or isinstance(error, errors.TimedOutError)
+            if lost and method.mutation and is_temporary:
+                raise make_commit_unknown(error, getattr(request, "request_id", b"")) from None
+            raise
+
+    async def _try_gateways(
+        self, method: ApiMethod, request: Message, end_s: float, lost: list[str]
+    ) -> Message:
+        """Try every listener in rounds, and add those to `lost` whose outcome is unknown."""
+        directory = self._directory
+        started_s = time.monotonic()
+        pause_s = PAUSE_FIRST_S
+        failure = "none was found before the deadline"
+        directory.refresh()
+        while True:
+            for address in directory.list_addresses():
+                try:
+                    return await self._send(address, method, request, end_s)
+                except _NOT_SERVED as error:
+                    failure = error.message
+                except AttemptTimeoutError as error:
+                    lost.append(address)
+                    directory.record_failure(address)
+                    raise errors.DeadlineExceededError(error.message) from None
+                except LostError as error:
+                    lost.append(address)
+                    failure = error.message
+                directory.record_failure(address)
+                lost_max = LOST_ATTEMPTS_MAX if is_idempotent(method, request) else 1
+                if len(lost) >= lost_max or time.monotonic() >= end_s:
+                    raise _make_unavailable_error(method, failure)
+            if directory.is_empty_since(started_s):
+                raise _make_unavailable_error(method, "none is registered with the cluster")
+            if time.monotonic() + 2 * pause_s >= end_s:
+                raise _make_unavailable_error(method, failure)
+            directory.refresh(PAUSE_MAX_S)
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+
+    async def _send(
+        self, address: str, method: ApiMethod, request: Message, end_s: float
+    ) -> Message:
+        """Make one attempt, and abandon it if the gateway hangs while another one responds."""
+        metadata = (*access.build_forwarding_metadata(method.path), *tracing.build_metadata())
+        is_large = request.ByteSize() > limits.RPC_MAX_BYTES
+        connection = self._pool.get_connection(address, streams=is_large)
+        try:
+            async with asyncio.timeout(None) as attempt:
+                monitor = asyncio.create_task(self._monitor(address, attempt))
+                try:
+                    # The pool need not count the bytes, because the interceptor has reserved them.
+                    timeout_s = end_s - time.monotonic()
+                    return await connection.unary(method, request, timeout_s, metadata)
+                finally:
+                    monitor.cancel()
+        except TimeoutError:
+            raise LostError(f"{address} has stopped responding") from None
+
+    async def _monitor(self, address: str, attempt: asyncio.Timeout) -> None:
+        directory = self._directory
+        while True:
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            if await directory.is_responsive(address):
+                continue
+            directory.record_failure(address)
+            directory.refresh(PROBE_INTERVAL_S)
+            for other in directory.list_addresses():
+                if other != address and await directory.is_responsive(other):
+                    attempt.reschedule(0)
+                    return
+
+
+def _make_unavailable_error(method: ApiMethod, failure: str) -> errors.GatewayUnavailableError:
+    return errors.GatewayUnavailableError(
+        f"{method.name} needs a running gateway with the setting grpc_address: {failure}"
+    )
