@@ -116,6 +116,8 @@ NEW_OWNERS = 6
 DISABLED_TEAMS = 6
 # Gateways send the out-of-office reply of an account, and the web process may change it.
 OUT_OF_OFFICE = 6
+# The preview of a message skips padding, and shows the text of opaque signed mail.
+PARSER_VERSION_3 = 6
 # Shards record their changes and the causes for WatchFeed, and cursors name their cluster.
 FEED = 6
 # A message that links several threads merges them.
