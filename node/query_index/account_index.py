@@ -13,7 +13,7 @@ import numpy as np
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.engine import keys
-from mailraft.node.mailstore.queries import changes, deleted_mailboxes
+from mailraft.node.mailstore.queries import changes, deleted_mailboxes, thread_ids
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps, run_in_thread, wait_for
 from mailraft.node.query_index.table import ROW, Column, QueryTable, Rows
@@ -84,9 +84,18 @@ class AccountIndex:
             return run()
         return (yield from wait_for(lambda: run_in_thread(run)))
 
-    def open_list(self, definition: ListDefinition) -> Steps[ResultList]:
-        if definition not in self.lists:
-            created = yield from self.compute(lambda: ResultList(self.table, definition))
+    def open_list(self, account: PinnedAccount, definition: ListDefinition) -> Steps[ResultList]:
+        """Return a list, which starts over if a thread in its filter has been merged."""
+        resolved = thread_ids.resolve_filter(
+            account.view, account.prefix, definition.serialized_filter
+        )
+        cached = self.lists.get(definition)
+        if (
+            cached is None
+            or cached.merged_threads != resolved.merged_threads
+            or cached.filter != resolved.filter
+        ):
+            created = yield from self.compute(lambda: ResultList(self.table, definition, resolved))
             self.lists[definition] = created
         self.lists.move_to_end(definition)
         return self.lists[definition]
@@ -148,13 +157,16 @@ class AccountIndex:
     def _store(self, entries: Column, expunged: list[int]) -> Rows:
         table, counts = self.table, self._counts
         gone = table.find_rows(expunged)
-        threads = np.concatenate([entries["thread"], table["thread"][gone]])
+        merged = table.find_previous_threads(entries)
+        threads = np.concatenate([entries["thread"], table["thread"][gone], merged])
         if counts is not None:
             counts.add(table, table.find_members(threads), -1)
         table["label"][gone] = 0
         stored = table.store(entries)
         if counts is not None:
             counts.add(table, table.find_members(threads))
+        if len(merged):  # The rest of a partly moved thread may need a row of its own in a list.
+            stored = np.concatenate([stored, table.find_members(merged)])
         return np.concatenate([stored, gone])
 
     def _hide_mailboxes(self, cleared: deleted_mailboxes.ClearingMailboxes) -> None:

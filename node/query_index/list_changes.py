@@ -60,7 +60,7 @@ def read_changed_messages(
         for each in record.changes:
             if each.object == record_pb2.OBJECT_KIND_MESSAGE:
                 found.existed.setdefault(each.number, each.change != record_pb2.CHANGE_KIND_CREATED)
-                found.threads.add(each.thread)
+                found.threads.update((each.thread, each.previous_thread))
         if should_pause():
             yield None
     return found
@@ -74,10 +74,13 @@ def compare(results: ResultList, changed: ChangedMessages) -> tuple[Column, Rows
     if not changed.has_departures:
         members = rows[table.is_in_mailbox(rows, definition.mailbox)]
         removed = np.intersect1d(removed, table["number"][members])
-    if definition.collapse or results.depends_on_threads:
-        related = table.find_members([*changed.threads, *table["thread"][rows].tolist()])
+    # An ID in the filter may have come to stand for a thread whose own messages have not changed.
+    has_merged = not changed.threads.isdisjoint(results.merged_threads)
+    threads = changed.threads | results.merged_threads if has_merged else changed.threads
+    if definition.collapse or results.depends_on_threads or has_merged:
+        related = table.find_members([*threads, *table["thread"][rows].tolist()])
         rows, unchanged = related, related[~np.isin(related, rows)]
-        if results.depends_on_threads:
+        if results.depends_on_threads or has_merged:
             previous = unchanged[table.is_in_mailbox(unchanged, definition.mailbox)]
         else:  # The row of a thread was a changed message, or else its first unchanged match.
             previous = results.sort(unchanged[results.matches[unchanged]])

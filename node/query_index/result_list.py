@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mailraft.node.mailstore.queries.search import SortKey
+from mailraft.node.mailstore.queries.thread_ids import ResolvedFilter
 from mailraft.node.query_index import sort_keys, table_filter
 from mailraft.node.query_index.table import Mask, QueryTable, Rows, grow
-from mailraft.v1.search_pb2 import MessageFilter
 from mailraft.wire import tokens
 
 # Computing all keys of a list this long is faster than a binary search that computes a few.
@@ -35,9 +35,12 @@ class ListDefinition(NamedTuple):
 class ResultList:
     """The rows that match a query. Its attributes may be read only while `is_current` holds."""
 
-    def __init__(self, table: QueryTable, definition: ListDefinition) -> None:
+    def __init__(
+        self, table: QueryTable, definition: ListDefinition, resolved: ResolvedFilter
+    ) -> None:
         self.table, self.definition = table, definition
-        self.filter = MessageFilter.FromString(definition.serialized_filter)
+        self.filter = resolved.filter
+        self.merged_threads = resolved.merged_threads
         self.depends_on_threads = table_filter.depends_on_threads(self.filter)
         self.conditions = sum(1 for _ in table_filter.list_conditions(self.filter))
         self.keys = sort_keys.create_keys(table, definition.sort, definition.mailbox)

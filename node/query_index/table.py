@@ -115,6 +115,12 @@ class QueryTable:
         rows, is_found = self._locate(np.asarray(numbers, np.int64))
         return rows[is_found]
 
+    def find_previous_threads(self, entries: Column) -> Column:
+        """Return the threads that messages leave when their new values are stored."""
+        rows, is_found = self._locate(entries["number"])
+        stored = self["thread"][rows[is_found]]
+        return np.unique(stored[stored != entries["thread"][is_found]])
+
     def find_members(self, threads: Sequence[int] | Column) -> Rows:
         """Return the rows of the given threads in ascending order, including expunged messages."""
         column, wanted = self["thread"], np.unique(np.asarray(threads, np.int64))
@@ -185,8 +191,10 @@ class QueryTable:
     def store(self, entries: Column) -> Rows:
         """Add or update messages, which are sorted by number, and return their rows."""
         rows, is_found = self._locate(entries["number"])
+        if len(self.find_previous_threads(entries)):
+            self._by_thread = np.zeros(0, np.intp)
         # The other columns must not change, because a list finds its rows by their values.
-        for name in ("label", "uids"):
+        for name in ("thread", "label", "uids"):
             self[name][rows[is_found]] = entries[name][is_found]
         added, positions, count = entries[~is_found], rows[~is_found], len(self)
         if len(added) and positions[0] < count:  # A message without a row was undeleted.

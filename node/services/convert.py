@@ -149,6 +149,8 @@ class MessageConverter:
         message.id, message.size_bytes = tokens.format_message_id(record.message), record.size_bytes
         message.blob_id = tokens.format_blob_id(body.index, body.ordinal)
         message.thread_id = tokens.format_thread_id(record.thread)
+        if record.original_thread:
+            message.original_thread_id = tokens.format_thread_id(record.original_thread)
         if record.original_message:
             message.original_id = tokens.format_message_id(record.original_message)
         message.internal_time_ms = record.internal_time_ms

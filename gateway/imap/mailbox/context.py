@@ -59,6 +59,7 @@ class AccountContext:
                 message.original_id = self.id_prefix + (message.original_id or message.id)
                 # Threads span hidden mailboxes, and all grantees are served from one index.
                 message.thread_id = ""
+                message.original_thread_id = ""
 
     async def refresh_principal(self) -> None:
         """Make later requests with the user's current groups. An owner needs no groups."""

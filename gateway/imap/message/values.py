@@ -66,7 +66,11 @@ RECORD_FORMATTERS: dict[str, _RecordFormatter] = {
     "INTERNALDATE": lambda message, _: _format_date_time(message.internal_time_ms),
     "MODSEQ": lambda _, membership: b"(%d)" % membership.modseq,
     "EMAILID": lambda message, _: f"({message.original_id or message.id})".encode(),
-    "THREADID": lambda message, _: f"({message.thread_id})".encode() if message.thread_id else NIL,
+    "THREADID": lambda message, _: (
+        f"({message.original_thread_id or message.thread_id})".encode()
+        if message.thread_id
+        else NIL
+    ),
     "SAVEDATE": lambda _, membership: _format_date_time(membership.saved_time_ms),
     "PREVIEW": lambda message, _: format_string(message.derived.preview[:_PREVIEW_CHARS].encode()),
     **{name: _make_field_formatter(name) for name in SEARCHED_FIELDS},

@@ -118,8 +118,6 @@ def _build_condition(key: SearchKey, now_s: int) -> MessageFilter | None:
             condition.received.CopyFrom(compute_day_range(key))
         case "SAVEDBEFORE" | "SAVEDON" | "SAVEDSINCE":
             condition.saved.CopyFrom(compute_day_range(key))
-        case "THREADID":
-            condition.thread_id = key.text
         case _:
             return None
     return condition

@@ -55,13 +55,13 @@ async def find_matches(
     """
     search = _SearchRun(client, selected, key, use_index=within is None)
     matches = await search.run(
-        await _plan(key, has_thread_ids=not selected.owner.is_shared),
+        await _plan(key),
         selected.uid_map.ranges if within is None else within,
     )
     return matches, search.modseqs or {}
 
 
-async def _plan(root: SearchKey, *, has_thread_ids: bool) -> _Step:
+async def _plan(root: SearchKey) -> _Step:
     now_s = int(time.time())
     planned: list[_Step] = []
     async for key in iterate_paced(
@@ -69,8 +69,6 @@ async def _plan(root: SearchKey, *, has_thread_ids: bool) -> _Step:
     ):  # Operands come before their operator.
         if key.keys:
             planned.append(_plan_operation(key.name, [planned.pop() for _ in key.keys]))
-        elif key.name == "THREADID" and not has_thread_ids:
-            planned.append(_Operation("NOT", [SearchKey("ALL")], 2))
         else:
             planned.append(filters.translate(key, now_s) or key)
     return planned[0]
@@ -119,7 +117,7 @@ class _SearchRun:
     ) -> None:
         self._client, self._selected, self._key, self._use_index = client, selected, key, use_index
         self._pacer = Pacer()
-        self._uids_by_email_id: dict[bytes, uids.Ranges] | None = None
+        self._uids_by_object_id: dict[str, dict[bytes, uids.Ranges]] = {}
         self.modseqs: dict[int, int] | None = None
 
     async def run(self, step: _Step, within: uids.Ranges) -> uids.Ranges:
@@ -162,8 +160,8 @@ class _SearchRun:
                 return uids.intersect(self._selected.recent, within)
             case "MODSEQ":
                 return await self._find_by_modseq(step, within)
-            case "EMAILID":
-                return await self._find_by_email_id(step, within)
+            case "EMAILID" | "THREADID":
+                return await self._find_by_object_id(step, within)
             case "LARGER" | "SMALLER":
                 return await self._find_by_size(step, within)
             case _:
@@ -197,23 +195,25 @@ class _SearchRun:
             return large
         return uids.subtract(within, uids.unite(large, self._selected.pending_expunges))
 
-    async def _find_by_email_id(self, key: SearchKey, within: uids.Ranges) -> uids.Ranges:
-        """Return the UIDs that match an EMAILID key.
+    async def _find_by_object_id(self, key: SearchKey, within: uids.Ranges) -> uids.Ranges:
+        """Return the UIDs that match an EMAILID or THREADID key.
 
-        It is compared with the value that FETCH returns, because a copy has its own ID in the
-        store.
+        It is compared with the value that FETCH returns, because in the store a copy has its own
+        ID, and a merge changes the thread of a message.
         """
-        if self._uids_by_email_id is None:
-            keys = (each for each in walk(self._key) if each.name == "EMAILID")
-            self._uids_by_email_id = {f"({each.text})".encode(): [] for each in keys}
+        found = self._uids_by_object_id.get(key.name)
+        if found is None:
+            keys = (each for each in walk(self._key) if each.name == key.name)
+            found = {f"({each.text})".encode(): [] for each in keys}
+            self._uids_by_object_id[key.name] = found
             selected = self._selected
             async for table in tables.read(
-                self._client, selected, selected.uid_map.ranges, ["EMAILID"]
+                self._client, selected, selected.uid_map.ranges, [key.name]
             ):
-                for uid, email_id in zip(table.uids, table.columns["EMAILID"], strict=True):
-                    if email_id in self._uids_by_email_id:
-                        _append_uid(self._uids_by_email_id[email_id], uid)
-        return uids.intersect(self._uids_by_email_id[f"({key.text})".encode()], within)
+                for uid, object_id in zip(table.uids, table.columns[key.name], strict=True):
+                    if object_id in found:
+                        _append_uid(found[object_id], uid)
+        return uids.intersect(found[f"({key.text})".encode()], within)
 
     async def _find_by_modseq(self, key: SearchKey, within: uids.Ranges) -> uids.Ranges:
         if self.modseqs is None:

@@ -21,7 +21,7 @@ from mailraft.node.mailstore.queries import queries
 from mailraft.v1 import error_pb2
 
 ObjectKind: TypeAlias = record_pb2.ObjectKind.ValueType
-# Threads have no records and therefore no ObjectKind value. A thread changes when a message joins
+# Threads are not in the change log, and have no ObjectKind. A thread changes when a message joins
 # or leaves it (RFC 8621 section 3).
 THREAD = record_pb2.ObjectKind.ValueType(100)
 # A document is identified by its name, and every other object by its number.
@@ -114,18 +114,18 @@ class _ChangePage:
         """Add a change to the page and return True, or return False if the page is full."""
         key = change.object, change.name or change.number
         is_requested = self._kinds is None or change.object in self._kinds
-        thread = change.thread if self._includes_threads else 0
-        new = (is_requested and key not in self._net_changes) + (
-            thread > 0 and thread not in self.threads
-        )
+        thread_changes = _list_thread_changes(change) if self._includes_threads else ()
+        new = int(is_requested and key not in self._net_changes)
+        for thread, _ in thread_changes:
+            new += thread not in self.threads
         ids = len(self._net_changes) + len(self.threads)
         if (ids and new and ids + new > self._count) or self._scanned >= SCANNED_CHANGES_MAX:
             return False
         self._scanned += 1
         if is_requested:
             _merge_change(self._net_changes, key, change.change)
-        if thread:
-            _merge_change(self.threads.setdefault(thread, {}), change.number, change.change)
+        for thread, kind in thread_changes:
+            _merge_change(self.threads.setdefault(thread, {}), change.number, kind)
         return True
 
     def group_by_kind(self) -> dict[ObjectKind, ChangedObjects]:
@@ -157,6 +157,15 @@ class _ChangePage:
                 )
             _classify(changed, thread, net_change)
         return changed
+
+
+def _list_thread_changes(
+    change: record_pb2.ObjectChange,
+) -> list[tuple[int, record_pb2.ChangeKind.ValueType]]:
+    """Return the threads that a message joined (CREATED) or left (DESTROYED) in a change."""
+    if change.previous_thread:
+        return [(change.previous_thread, _DESTROYED), (change.thread, _CREATED)]
+    return [(change.thread, change.change)] if change.thread else []
 
 
 K = TypeVar("K")

@@ -106,6 +106,7 @@ class FilterCompiler:
     `mailbox` is the number of the mailbox that is searched, or 0 for all mailboxes. With
     `record_only`, as used by ListMessages, conditions that need more than the message record are
     rejected. The predicate uses the `verdicts` that the search index adds while the search runs.
+    `resolve_thread` maps the number of a merged thread to the current one.
     """
 
     def __init__(
@@ -116,7 +117,9 @@ class FilterCompiler:
         *,
         record_only: bool = False,
         verdicts: TextVerdicts | None = None,
+        resolve_thread: Callable[[int], int] = lambda thread: thread,
     ) -> None:
+        self._resolve_thread = resolve_thread
         self._verdicts = verdicts or TextVerdicts()
         self._mailbox, self._check = mailbox, check_uid_validity
         self._get_thread_keywords, self._record_only = get_thread_keywords, record_only
@@ -163,6 +166,10 @@ class FilterCompiler:
                 if self._record_only:
                     raise unsupported_error(f"{kind} in a listing (use search instead)")
                 return self._compile_thread(kind, getattr(condition, kind).lower())
+            case "thread_id":
+                number = _parse_number(tokens.parse_thread_id, condition.thread_id)
+                thread = self._resolve_thread(number) if number > 0 else number
+                return lambda each: each.record.thread == thread
             case _:
                 return _compile_record_condition(kind, condition)
 
@@ -337,9 +344,6 @@ def _compile_record_condition(kind: str, condition: search_pb2.MessageFilter) ->
         case "received":
             begin, end = _to_bounds(condition.received)
             return lambda each: begin <= each.record.internal_time_ms < end
-        case "thread_id":
-            thread = _parse_number(tokens.parse_thread_id, condition.thread_id)
-            return lambda each: each.record.thread == thread
         case "modseq_min":
             modseq = condition.modseq_min
             return lambda each: each.record.modseq >= modseq

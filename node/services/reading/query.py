@@ -10,7 +10,7 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
-from mailraft.node.mailstore.queries import queries
+from mailraft.node.mailstore.queries import queries, thread_ids
 from mailraft.node.mailstore.queries.search import check_sort
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.query_index import list_changes, threads
@@ -112,7 +112,12 @@ def _read_page(
     total = len(results.order)
     start = request.position + (total if request.position < 0 else 0)
     if request.anchor:
-        found = yield from turn.index.compute(partial(_locate_anchor, results, request.anchor))
+        anchor = request.anchor
+        for thread in parse_numbers(tokens.parse_thread_id, [anchor]):
+            anchor = tokens.format_thread_id(
+                thread_ids.resolve(turn.view, turn.account.prefix, thread)
+            )
+        found = yield from turn.index.compute(partial(_locate_anchor, results, anchor))
         if not len(found):
             raise errors.MessageNotFoundError(
                 "the anchor is not in the list; use another anchor, or a position"

@@ -96,7 +96,7 @@ class QueryRunner:
         """Call `read` with a list that is at least as recent as `snapshot`."""
 
         def refresh_and_read(turn: QueryTurn) -> Steps[_Result | None]:
-            results = yield from turn.index.open_list(definition)
+            results = yield from turn.index.open_list(turn.account, definition)
             if not results.is_current:
                 undecided = yield from turn.index.compute(results.refresh, 1 + results.conditions)
                 if len(undecided):

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.mailstore import uid_sets
-from mailraft.node.mailstore.queries import filters, queries, search, search_scans
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.queries import filters, queries, search, search_scans, thread_ids
 from mailraft.node.mailstore.queries.text_conditions import (
     TextFilter,
     TextIndex,
@@ -334,7 +335,12 @@ def compile_filter(
         queries.check_uid_validity(queries.get_mailbox(view, account_id, number), uid_validity)
 
     compiler = filters.FilterCompiler(
-        mailbox, check, threads.get_keywords, record_only=record_only, verdicts=verdicts
+        mailbox,
+        check,
+        threads.get_keywords,
+        record_only=record_only,
+        verdicts=verdicts,
+        resolve_thread=partial(thread_ids.resolve, view, account_key_prefix(account_id)),
     )
     return compiler.compile(message_filter)
 

@@ -40,6 +40,7 @@ def redact_messages(response: Any, delegate: Delegate) -> None:
             pass
     for message in messages:
         message.thread_id = ""
+        message.original_thread_id = ""
         if len(message.memberships) > 1:  # The delegate can read at least one of them.
             _redact_memberships(message.memberships, delegate)
 
