@@ -18,27 +18,32 @@ _ERROR_MODULES = ("google.rpc.code_pb2", "google.rpc.error_details_pb2")
 _WELL_KNOWN_DIRECTORY = "google/protobuf"
 
 
-def write_contract(directory: Path) -> list[str]:
+def write_contract(directory: Path, *, java_multiple_files: bool = False) -> list[str]:
     """Write the .proto files, their descriptor set and the service configuration to a directory.
 
     Return the relative paths of the files. Existing files of those names are replaced.
     """
-    contents = build_contract()
+    contents = build_contract(java_multiple_files=java_multiple_files)
     for name, content in contents.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(content)
     return sorted(contents)
 
 
-def build_contract() -> dict[str, bytes]:
+def build_contract(*, java_multiple_files: bool = False) -> dict[str, bytes]:
     """Return the content of each file by its relative path."""
     descriptors = FileDescriptorSet()
     contents: dict[str, bytes] = {}
     for file in _list_files():
-        descriptors.file.add().ParseFromString(file.serialized_pb)
+        descriptor = descriptors.file.add()
+        descriptor.ParseFromString(file.serialized_pb)
         parent, _, name = file.name.rpartition("/")
         if parent != _WELL_KNOWN_DIRECTORY:
             contents[file.name] = (resources.files(parent.replace("/", ".")) / name).read_bytes()
+        # As a default, this option would rename the classes that existing Java programs use.
+        if java_multiple_files and file.package == PUBLIC_PACKAGE:
+            contents[file.name] += b"\noption java_multiple_files = true;\n"
+            descriptor.options.java_multiple_files = True
     contents["descriptors.binpb"] = descriptors.SerializeToString()
     contents["service_config.json"] = f"{json.dumps(build_service_config(), indent=2)}\n".encode()
     return contents

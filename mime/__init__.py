@@ -20,9 +20,14 @@ Body:
   charsets          maps charset names to codecs, and decodes text
   display_text      decodes and truncates the text of a part for display
   html_text         extracts the visible text of HTML
+  html_lines        converts HTML to plain text with its lines
+  signed            extracts the content of opaque signed mail
   message_text      extracts all searchable text of a message
   preview           builds the preview of a message, and detects attachments
   line_ends         converts bare LF to CRLF
+
+Sending:
+  compose           builds messages, and strictly checks the header of a submitted one
 
 IMAP:
   imap              formats ENVELOPE and BODYSTRUCTURE

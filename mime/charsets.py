@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import codecs
 import functools
+import itertools
 import re
+from contextlib import suppress
 from typing import Final
 
 # Each Python codec maps to its charset names, in lower case and without punctuation.
@@ -155,7 +157,7 @@ def _decode_in_steps(content: bytes, codec: str) -> str:
         content = content.removeprefix("\ufeff".encode(codec))
     steps = (content[at : at + _STEP_BYTES] for at in range(0, len(content), _STEP_BYTES))
     try:
-        texts = codecs.iterdecode(steps, codec, "replace")
+        texts = codecs.iterdecode(steps, codec, _choose_handler(codec, "replace"))
         return "".join(text.encode("utf-8", "replace").decode() for text in texts)
     except RuntimeError:  # See decode().
         return content.decode("ascii", "replace")
@@ -172,8 +174,42 @@ def decode(content: bytes, codec: str, errors: str = "replace") -> str:
     yield.
     """
     try:
-        text = content.decode(codec, errors)
+        text = content.decode(codec, _choose_handler(codec, errors))
     except RuntimeError:
         # The ISO-2022-JP-2 codec bypasses the error handler for some invalid escape sequences.
         return content.decode("ascii", errors)
     return text.encode("utf-8", "replace").decode() if codec == "utf-7" else text
+
+
+def _choose_handler(codec: str, errors: str) -> str:
+    return f"mailraft-jis-{errors}" if codec in ("iso2022_jp_ext", "euc_jp") else errors
+
+
+def _decode_vendor_character(errors: str, error: UnicodeError) -> tuple[str | bytes, int]:
+    """Decode a character that Windows adds to JIS X 0208, such as a circled digit."""
+    if isinstance(error, UnicodeDecodeError):
+        pair = error.object[error.start : error.start + 2]
+        first_byte = 0xA1 if error.encoding == "euc_jp" else 0x21
+        if character := _load_vendor_characters(first_byte).get(pair):
+            return character, error.start + 2
+    return codecs.lookup_error(errors)(error)
+
+
+@functools.cache
+def _load_vendor_characters(first_byte: int) -> dict[bytes, str]:
+    """Return the characters in the rows of NEC, which Python has only for Shift JIS."""
+    characters = {}
+    for row, cell in itertools.product((12, 88, 89, 90, 91), range(94)):
+        lead, trail = divmod(row * 94 + cell, 188)
+        lead += 0x81 if lead < 0x1F else 0xC1
+        trail += 0x40 if trail < 0x3F else 0x41
+        pair = bytes((first_byte + row, first_byte + cell))
+        with suppress(UnicodeDecodeError):
+            characters[pair] = bytes((lead, trail)).decode("cp932")
+    return characters
+
+
+codecs.register_error("mailraft-jis-strict", functools.partial(_decode_vendor_character, "strict"))
+codecs.register_error(
+    "mailraft-jis-replace", functools.partial(_decode_vendor_character, "replace")
+)

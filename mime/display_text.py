@@ -54,6 +54,27 @@ def decode_for_display(
     )
 
 
+def join_flowed_lines(text: str, *, deletes_space: bool) -> str:
+    """Return text in format=flowed with one line for each paragraph (RFC 3676 section 4)."""
+    pieces = []
+    open_depth = None  # This is the quote depth of a paragraph that continues.
+    for line in text.removesuffix("\n").split("\n"):
+        unquoted = line.lstrip(">")
+        depth = len(line) - len(unquoted)
+        content = unquoted.removeprefix(" ")
+        is_separator = content == "-- "
+        if depth != open_depth or is_separator:
+            pieces.append("\n")
+            if depth:
+                pieces.append(line.removesuffix(content))
+        is_flowed = content.endswith(" ") and not is_separator
+        pieces.append(content[:-1] if is_flowed and deletes_space else content)
+        open_depth = depth if is_flowed else None
+    if text.endswith("\n"):
+        pieces.append("\n")
+    return "".join(pieces[1:])
+
+
 def truncate_text(value: DisplayText, max_bytes: int, *, is_html: bool) -> DisplayText:
     """Limit a text to `max_bytes` in UTF-8, without splitting a character or an HTML tag."""
     encoded = value.text[: max_bytes + 1].encode()

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice, repeat
 from typing import NamedTuple
 
-from mailraft.mime import charsets, html_text, transfer
+from mailraft.mime import charsets, html_text, signed, transfer
 from mailraft.mime.encoded_words import decode_words
 from mailraft.mime.fields import BYTE_ORDER_MARK, FIELDS_MAX
 from mailraft.mime.folding import FOLDED_MAX_CHARS, fold_and_strip
@@ -20,6 +20,8 @@ from mailraft.mime.parts import MimePart, parse_parts
 
 # Increase this whenever extract_searchable_text returns a different text for any message, including
 # through a change of the MIME parser or of folding. Nodes then rebuild their search index.
+# That reads all of cold storage, so a change that only adds text to rare messages leaves the
+# rebuild to the operator, with a note in docs/upgrade.md.
 TEXT_VERSION = 1
 
 # Only the beginning of a message is searched. Large messages are mostly attachments.
@@ -53,6 +55,7 @@ class _LocatedPart(NamedTuple):
     raw: bytes  # The bytes to which the offsets of the part refer.
     part: MimePart
     attached: bool = False  # True for a message that is attached to another.
+    is_repetition: bool = False  # True within each alternative but the first.
 
     def read_header(self) -> bytes:
         return self.raw[self.part.header_offset_bytes : self.part.body_offset_bytes]
@@ -83,6 +86,15 @@ def extract_searchable_text(raw: bytes, root: MimePart | None = None) -> Searcha
 def extract_body_text(raw: bytes) -> str:
     """Return the body text that extract_searchable_text returns, but without folding it."""
     return "".join(_iter_body_text(list(_walk_parts(raw[:MESSAGE_MAX_BYTES]))))
+
+
+def iter_body_versions(raw: bytes) -> Iterator[str]:
+    """Yield the body text with only the first of its alternatives, then the others, then all."""
+    parts = list(_walk_parts(raw[:MESSAGE_MAX_BYTES]))
+    if repetitions := [each for each in parts if each.is_repetition]:
+        yield "".join(_iter_body_text([each for each in parts if not each.is_repetition]))
+        yield "".join(_iter_body_text(repetitions))
+    yield "".join(_iter_body_text(parts))
 
 
 def extract_header_text(header: bytes, charset: str) -> SearchableText:
@@ -118,23 +130,35 @@ def _walk_parts(raw: bytes, root: MimePart | None = None) -> Iterator[_LocatedPa
         yield located
         part, holds_message = located.part, _holds_message(located.part)
         children = [_LocatedPart(located.raw, each, holds_message) for each in part.parts]
-        if not children and (holds_message or part.type == "multipart"):
+        if not children and (holds_message or part.type == "multipart" or _is_protected(part)):
             remaining_bytes -= part.body_size_bytes
             children = _parse_children(located) if remaining_bytes >= 0 else []
+        if located.is_repetition or part.subtype == "alternative":
+            first = 0 if located.is_repetition else 1
+            children[first:] = [each._replace(is_repetition=True) for each in children[first:]]
         stack += reversed(children)
 
 
 def _parse_children(located: _LocatedPart) -> list[_LocatedPart]:
     """Parse the children of a part that the first pass left unparsed.
 
-    This happens if the part is nested too deeply or is an attached message with a transfer
-    encoding.
+    This happens if the part is nested too deeply, is an attached message with a transfer encoding,
+    or is opaque signed mail.
     """
+    if _is_protected(located.part):
+        raw = signed.extract_signed_content(located.decode_body())
+        return [_LocatedPart(raw, parse_parts(raw).root)] if raw else []
     if _holds_message(located.part):
         raw = located.decode_body()
         return [_LocatedPart(raw, parse_parts(raw).root, attached=True)]
     raw = located.read_header() + located.read_body()
     return [_LocatedPart(raw, each) for each in parse_parts(raw).root.parts]
+
+
+def _is_protected(part: MimePart) -> bool:
+    if part.type != "application":
+        return False
+    return signed.is_protected_message(f"application/{part.subtype}", _find_file_name(part))
 
 
 def _holds_message(part: MimePart) -> bool:

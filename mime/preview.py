@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from mailraft.mime import charsets, html_text, transfer
-from mailraft.mime.fields import find_boundary, read_header, split_value
+from mailraft.mime import charsets, html_text, signed, transfer
+from mailraft.mime.fields import find_boundary, parse_parameters, read_header, split_value
 from mailraft.mime.multipart import split_multipart
 
 PREVIEW_MAX_CHARS: Final = 256  # RFC 8621 section 4.1.4
@@ -40,10 +40,10 @@ _PREVIEW_TYPES: Final = frozenset(
     )
 )
 
-# Signatures, encrypted content and its control information do not count as attachments.
+# Signatures and the control information of encrypted content do not count as attachments.
 _NON_ATTACHMENT_TYPES: Final = frozenset(
     f"application/{kind}"
-    for bare in ("pgp-signature", "pgp-encrypted", "pkcs7-signature", "pkcs7-mime")
+    for bare in ("pgp-signature", "pgp-encrypted", "pkcs7-signature")
     for kind in (bare, f"x-{bare}")
 )
 _NON_ATTACHMENT_MULTIPARTS: Final = frozenset(("encrypted", "report"))
@@ -77,6 +77,7 @@ _END_OF_INVISIBLE: Final = {
 }
 # Newsletters pad their first lines with soft hyphens and zero-width characters.
 _ZERO_WIDTH: Final = dict.fromkeys((0xAD, 0x34F, 0x200B, 0x200C, 0x200D, 0x2060, 0xFEFF))
+_PADDING: Final = "".join([*filter(str.isspace, map(chr, range(0x3001))), *map(chr, _ZERO_WIDTH)])
 
 
 class LeafPart(NamedTuple):
@@ -128,6 +129,10 @@ class _BodyScanner:
         elif "/" not in kind:
             kind = "text/plain"
         visit_part = LeafPart(kind, rest, fields, parent_subtype, start, end)
+        if kind in signed.CMS_TYPES and not self.seen_text and _is_protected_message(visit_part):
+            if not level:
+                self._visit_signed_content(visit_part)
+            return
         if _is_attachment(visit_part, first=not self.seen_text, is_html=self.is_html):
             self.attached = True
             if kind != "multipart/mixed":
@@ -138,6 +143,14 @@ class _BodyScanner:
             charset = _find_charset(rest)
             self.charset = self.charset or charset
             self.preview = self.preview or _build_preview(self.raw, visit_part, charset)
+
+    def _visit_signed_content(self, root: LeafPart) -> None:
+        encoding, _ = split_value(root.fields.get("content-transfer-encoding", [""])[0])
+        data = transfer.decode_body(self.raw[root.start : root.end], encoding)
+        if content := signed.extract_signed_content(data):
+            self.raw = content
+            header, body = read_header(content, 0, len(content), FIELDS)
+            self.visit_part(header.fields, body, len(content), "", 1)
 
     def _visit_children(
         self, parent_subtype: str, boundary: bytes, start: int, end: int, level: int
@@ -156,6 +169,12 @@ class _BodyScanner:
             if self.preview and (self.attached or parent_subtype in _NON_ATTACHMENT_MULTIPARTS):
                 break
         return has_parts
+
+
+def _is_protected_message(part: LeafPart) -> bool:
+    _, disposition_parameters = split_value(part.fields.get("content-disposition", [""])[0])
+    names = parse_parameters(part.rest) | parse_parameters(disposition_parameters)
+    return signed.is_protected_message(part.kind, names.get("filename") or names.get("name", ""))
 
 
 def _is_attachment(part: LeafPart, *, first: bool, is_html: bool) -> bool:
@@ -245,7 +264,7 @@ def _strip_quotes(text: str) -> tuple[str, bool]:
             if size:
                 enough = True
                 break
-        elif line := line.strip():
+        elif line := line.strip(_PADDING):
             in_quote = False
             kept.append(line)
             size += len(line)
@@ -285,7 +304,8 @@ def _html_to_text(markup: str) -> str:
             parts.append(line_end)
         elif kind == _TEXT:
             parts.append(match[0].replace("\n", " "))
-            size += 0 if depth else len(match[0].strip())
+            if not depth:
+                size += len(html_text.unescape_references(match[0]).strip(_PADDING))
         elif kind == _QUOTE:
             depth = max(0, depth + (-1 if match[_QUOTE].startswith("/") else 1))
             line_end = "\n>" if depth else "\n"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from typing import Unpack
 
@@ -10,13 +10,22 @@ from mailraft.client.aio.bodies import BodyCalls
 from mailraft.client.options import ReadArgs
 from mailraft.client.part_download import PartDownload
 from mailraft.v1 import display_pb2
+from mailraft.wire import errors
 
 
 class DisplayCalls(BodyCalls):
     """The part of the client API for which the server parses and decodes a message."""
 
     async def get_display_message(
-        self, account_id: str, message_id: str, *, max_text_bytes: int = 0, **args: Unpack[ReadArgs]
+        self,
+        account_id: str,
+        message_id: str,
+        *,
+        max_text_bytes: int = 0,
+        header_names: Sequence[str] = (),
+        convert_html: bool = False,
+        part_id: str = "",
+        **args: Unpack[ReadArgs],
     ) -> display_pb2.GetDisplayMessageResponse:
         """Return a message with its decoded text and HTML, and the list of its attachments.
 
@@ -24,11 +33,21 @@ class DisplayCalls(BodyCalls):
         HTML is not sanitized. Each body has at most 1 MiB of text, and `max_text_bytes` sets a
         lower limit for each part. Raises MessageNotFoundError, BlobCorruptError, or the retryable
         ColdStorageUnavailableError.
+
+        `header_names` selects fields of the header, `convert_html` turns the HTML in `text_body`
+        into plain text, and `part_id` opens an attached message.
         """
         request = display_pb2.GetDisplayMessageRequest(
-            account_id=account_id, message_id=message_id, max_text_bytes=max_text_bytes
+            account_id=account_id,
+            message_id=message_id,
+            max_text_bytes=max_text_bytes,
+            header_names=header_names,
+            convert_html=convert_html,
+            part_id=part_id,
         )
         response: display_pb2.GetDisplayMessageResponse = await self._read(request, args)
+        if part_id and not response.HasField("attached_envelope"):
+            raise errors.FeatureNotEnabledError("opening an attached message needs release 0.7.0")
         return response
 
     async def download_part(

@@ -17,6 +17,10 @@ def protos(
     ],
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the files.")] = False,
     output: OutputOption = Output.TABLE,
+    java_multiple_files: Annotated[
+        bool,
+        typer.Option("--java-multiple-files", help="Give each message a top-level Java class."),
+    ] = False,
 ) -> None:
     """Write the .proto files of the gRPC API to a directory.
 
@@ -27,6 +31,10 @@ def protos(
     Example: mailraft protos api
     """
     with report_errors(output):
-        names = sorted(build_contract()) if dry_run else write_contract(directory)
+        names = (
+            sorted(build_contract())
+            if dry_run
+            else write_contract(directory, java_multiple_files=java_multiple_files)
+        )
     result = {"directory": str(directory), "files": names, "dry_run": dry_run}
     print_result(output, f"wrote {len(names)} files to {directory}", result, dry=dry_run)

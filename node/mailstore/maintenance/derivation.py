@@ -54,7 +54,7 @@ def find_next_batch(view: View, parser_version: int, start: bytes) -> ReparseBat
         outdated: list[record_pb2.MessageRecord] = []
         for row, message in _scan_messages(view, prefix, start):
             rows_scanned += 1
-            if message_pb2.Derived.FromString(message.derived).parser_version < parser_version:
+            if _is_outdated(message.derived, parser_version):
                 outdated.append(message)
             if len(outdated) == MESSAGES_MAX or rows_scanned >= ROWS_MAX:
                 return ReparseBatch(account.decode(), outdated, row + b"\0")
@@ -63,6 +63,14 @@ def find_next_batch(view: View, parser_version: int, start: bytes) -> ReparseBat
         if outdated or rows_scanned >= ROWS_MAX:
             return ReparseBatch(account.decode(), outdated, start)
     return ReparseBatch("", [], END)
+
+
+def _is_outdated(serialized: bytes, parser_version: int) -> bool:
+    derived = message_pb2.Derived.FromString(serialized)
+    if (derived.parser_version, parser_version) == (2, 3):
+        # Version 3 corrects few messages, which does not justify reading all of cold storage.
+        return not derived.preview or "\ufffd".encode() in serialized
+    return derived.parser_version < parser_version
 
 
 def _scan_messages(

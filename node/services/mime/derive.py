@@ -20,8 +20,8 @@ from mailraft.wire.varints import encode_bytes_field
 # Raise both whenever the result of derive() changes, and change the native core to match. Stored
 # messages are parsed again once the cluster reaches that feature level, because every node then has
 # the new rules.
-PARSER_VERSION = 2
-PARSER_LEVEL = feature_levels.DERIVE_AGAIN
+PARSER_VERSION = 3
+PARSER_LEVEL = feature_levels.PARSER_VERSION_3
 
 FIELD_MAX_BYTES = 16 * 1024  # The limit for one unfolded field.
 SUBJECT_MAX_BYTES = 2 * 1024

@@ -38,7 +38,7 @@ def _select(
     for position, part in enumerate(parts):
         if part.type == "multipart":
             is_nested = in_alternative or part.subtype == "alternative"
-            inner = _select(part.parts, part.subtype, bodies, in_alternative=is_nested)
+            inner = _select(_list_children(part), part.subtype, bodies, in_alternative=is_nested)
             for body in bodies:
                 selected[body] |= inner[body]
         elif not _is_inline(part, position, subtype):
@@ -55,6 +55,14 @@ def _select(
         available = selected["plain"] | selected["html"]
         selected |= {body: available for body in bodies if not selected[body]}
     return selected
+
+
+def _list_children(part: BodyPart) -> list[BodyPart]:
+    """Return the children of a multipart, with the root of a related one first (RFC 2387)."""
+    start = _get_parameter(part.parameters, "start").strip().strip("<>")
+    if part.subtype != "related" or not start:
+        return list(part.parts)
+    return sorted(part.parts, key=lambda child: child.content_id != start)
 
 
 def _is_inline(part: BodyPart, position: int, parent_subtype: str) -> bool:
@@ -74,16 +82,6 @@ def iter_leaves(part: BodyPart) -> Iterator[BodyPart]:
         yield part
 
 
-def find_leaf(root: BodyPart, part_id: str) -> BodyPart | None:
-    """Return the part with an ID, also within an attached message, unless it is a multipart."""
-    for part in iter_leaves(root):
-        if part.part_id == part_id:
-            return part
-        if part.parts and part_id.startswith(f"{part.part_id}."):
-            return find_leaf(part.parts[0], part_id)
-    return None
-
-
 def describe_part(part: BodyPart) -> DisplayPart:
     """Return the fields of a DisplayPart that come from the part's header."""
     return DisplayPart(
@@ -100,6 +98,11 @@ def describe_part(part: BodyPart) -> DisplayPart:
 
 def get_charset(part: BodyPart) -> str:
     return _get_parameter(part.parameters, "charset")
+
+
+def has_parameter(part: BodyPart, name: str, value: str) -> bool:
+    """Return whether the Content-Type of a part has a parameter with a value, in any case."""
+    return _get_parameter(part.parameters, name).lower() == value
 
 
 def _get_name(part: BodyPart) -> str:

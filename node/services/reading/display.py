@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import math
 import re
@@ -14,11 +15,14 @@ import google_crc32c
 from cachetools import LRUCache
 
 from mailraft.mime import display_text
+from mailraft.mime.html_lines import convert_to_lines
 from mailraft.mime.transfer_streams import DECODERS, PartDecoder
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.mime import display_parts
+from mailraft.node.services.reading import display_headers, nested_messages
+from mailraft.node.services.reading.nested_messages import ReadablePart
 from mailraft.node.services.reading.part_reader import PartReader
 from mailraft.node.services.reading.structure import StructureService
 from mailraft.v1 import blob_pb2, message_pb2
@@ -44,54 +48,89 @@ class DisplayHandler:
     async def GetDisplayMessage(
         self, request: pb.GetDisplayMessageRequest, call: HandlerCall
     ) -> pb.GetDisplayMessageResponse:
+        if request.part_id:
+            _check_part_id(request.part_id)
+        display_headers.check_names(request.header_names)
         reading, number, row = await _find_message(request, call)
-        view, account_id = reading.view, request.account_id
-        converter = convert.MessageConverter(view, account_id, message_pb2.MESSAGE_VIEW_FULL)
+        return await self.display(reading, number, row, request, call)
+
+    async def display(
+        self,
+        reading: read_levels.AccountReadView,
+        number: int,
+        row: queries.BodyRow,
+        request: pb.GetDisplayMessageRequest,
+        call: HandlerCall,
+    ) -> pb.GetDisplayMessageResponse:
+        """Decode a message that the caller may read."""
+        view = reading.view
+        converter = convert.MessageConverter(
+            view, request.account_id, message_pb2.MESSAGE_VIEW_FULL
+        )
         response = pb.GetDisplayMessageResponse(
             state=reading.state,
             served=reading.served,
-            message=converter.to_proto(queries.get_message(view, account_id, number)),
+            message=converter.to_proto(queries.get_message(view, request.account_id, number)),
         )
         structure = await self._structures.load(reading, row, call)
-        response.truncated = structure.truncated
-        selection = display_parts.select_bodies(structure.root)
-        text = _Body(selection.text_ids, request.max_text_bytes)
-        html = _Body(selection.html_ids, request.max_text_bytes)
-        key, described_bytes = (reading.replica.group, row.index, row.ordinal), 0
+        key = reading.replica.group, row.index, row.ordinal
         with PartReader(reading.replica, row, call, self._thread_lock) as reader:
-            for part in display_parts.iter_leaves(structure.root):
-                await call.step.yield_if_expired()
-                described = await self._describe(key, part, reader)
-                described_bytes += described.ByteSize()
-                if described_bytes > DESCRIPTIONS_MAX_BYTES:
-                    response.truncated = True
-                    break
-                if bodies := [each for each in (text, html) if part.part_id in each.part_ids]:
-                    await _add_to_bodies(bodies, part, described, reader)
-                if selection.is_attachment(part):
-                    response.attachments.append(described)
+            root = ReadablePart(structure.root, reader, structure.truncated)
+            if request.part_id:
+                root = await _open_attached(root, request.part_id)
+            await display_headers.add_headers(root, request, response)
+            content = await nested_messages.open_signed(root)
+            await self._add_parts(key, content or root, request, response, call)
+            if content is not None:  # The caller needs this part to verify the signature.
+                response.attachments.append(await self._describe(key, root.part, root.reader))
+        return response
+
+    async def _add_parts(
+        self,
+        key: _BlobKey,
+        root: ReadablePart,
+        request: pb.GetDisplayMessageRequest,
+        response: pb.GetDisplayMessageResponse,
+        call: HandlerCall,
+    ) -> None:
+        response.truncated |= root.is_truncated
+        selection = display_parts.select_bodies(root.part)
+        text = _Body(selection.text_ids, request.max_text_bytes, converts_html=request.convert_html)
+        html = _Body(selection.html_ids, request.max_text_bytes, converts_html=False)
+        described_bytes = 0
+        for part in display_parts.iter_leaves(root.part):
+            await call.step.yield_if_expired()
+            described = await self._describe(key, part, root.reader)
+            described_bytes += described.ByteSize()
+            if described_bytes > DESCRIPTIONS_MAX_BYTES:
+                response.truncated = True
+                break
+            if bodies := [each for each in (text, html) if part.part_id in each.part_ids]:
+                await _add_to_bodies(bodies, part, described, root.reader)
+            if selection.is_attachment(part):
+                response.attachments.append(described)
         response.text_body.extend(text.parts)
         response.html_body.extend(html.parts)
-        return response
 
     async def DownloadPart(
         self, request: pb.DownloadPartRequest, call: HandlerCall
     ) -> AsyncIterator[pb.DownloadPartResponse]:
-        if not _PART_ID.fullmatch(request.part_id):
-            raise validate.bad_field_error(
-                "part_id", 'must be a part_id that GetDisplayMessage returned, such as "1.2"'
-            )
+        _check_part_id(request.part_id)
         reading, _, row = await _find_message(request, call)
         structure = await self._structures.load(reading, row, call)
-        part = display_parts.find_leaf(structure.root, request.part_id)
-        if part is None:
-            raise errors.BlobNotFoundError(
-                f"message {request.message_id} has no part {request.part_id} to download; "
-                "GetDisplayMessage lists its parts"
-            )
         # The client sets the pace of a download, and each wait for the bucket has its own limit.
         call = replace(call, deadline_s=math.inf)
-        with PartReader(reading.replica, row, call, self._thread_lock) as reader:
+        with PartReader(reading.replica, row, call, self._thread_lock) as stored:
+            found = await nested_messages.find_part(
+                ReadablePart(structure.root, stored), request.part_id
+            )
+            if found is None:
+                raise errors.BlobNotFoundError(
+                    f"message {request.message_id} has no part {request.part_id} to download; "
+                    "GetDisplayMessage lists its parts"
+                )
+            part = found.part
+            reader = found.reader
             key = reading.replica.group, row.index, row.ordinal
             header = pb.DownloadPartHeader(
                 state=reading.state,
@@ -130,7 +169,8 @@ class DisplayHandler:
 class _Body:
     """Collects the parts of text_body or html_body, and limits their text."""
 
-    def __init__(self, part_ids: set[str], part_max_bytes: int) -> None:
+    def __init__(self, part_ids: set[str], part_max_bytes: int, *, converts_html: bool) -> None:
+        self._converts_html = converts_html
         self.part_ids = part_ids
         self.parts: list[pb.DisplayPart] = []
         self._part_max_bytes = part_max_bytes or BODY_TEXT_MAX_BYTES
@@ -140,14 +180,22 @@ class _Body:
     def next_max_bytes(self) -> int:
         return min(self._part_max_bytes, self._remaining_bytes)
 
+    def count_needed_bytes(self, part: blob_pb2.BodyPart) -> int:
+        """Return how much of a part's text is needed. The text of HTML can follow long styles."""
+        is_converted = self._converts_html and part.subtype == "html"
+        return BODY_TEXT_MAX_BYTES if is_converted and self.next_max_bytes else self.next_max_bytes
+
     def add_text(self, described: pb.DisplayPart, value: display_text.DisplayText) -> None:
-        is_html = described.media_type == "text/html"
+        part = copy.copy(described)
+        if self._converts_html and part.media_type == "text/html":
+            value = value._replace(text=convert_to_lines(value.text))
+            part.media_type = "text/plain"
+        is_html = part.media_type == "text/html"
         value = display_text.truncate_text(value, self.next_max_bytes, is_html=is_html)
         self._remaining_bytes -= len(value.text.encode())
-        part = pb.DisplayPart(
-            text=value.text, text_truncated=value.is_truncated, encoding_problem=value.has_problem
-        )
-        part.MergeFrom(described)
+        part.text = value.text
+        part.text_truncated = value.is_truncated
+        part.encoding_problem |= value.has_problem
         self.parts.append(part)
 
 
@@ -159,8 +207,8 @@ async def _add_to_bodies(
             body.parts.append(described)
         return
     charset = display_parts.get_charset(part)
-    max_bytes = max(body.next_max_bytes for body in bodies)
-    content = await _read_prefix(reader, part, display_text.count_source_bytes(max_bytes, charset))
+    max_bytes = max(body.count_needed_bytes(part) for body in bodies)
+    content = await reader.read_prefix(part, display_text.count_source_bytes(max_bytes, charset))
     decode = functools.partial(
         display_text.decode_for_display,
         content,
@@ -169,18 +217,32 @@ async def _add_to_bodies(
         is_complete=len(content) == described.size_bytes,
     )
     value = await reader.run(decode, len(content))
+    if part.subtype == "plain" and display_parts.has_parameter(part, "format", "flowed"):
+        deletes_space = display_parts.has_parameter(part, "delsp", "yes")
+        join = functools.partial(
+            display_text.join_flowed_lines, value.text, deletes_space=deletes_space
+        )
+        value = value._replace(text=await reader.run(join, len(content)))
     for body in bodies:
         await reader.run(functools.partial(body.add_text, described, value), len(content))
 
 
-async def _read_prefix(reader: PartReader, part: blob_pb2.BodyPart, max_bytes: int) -> bytes:
-    content = bytearray()
-    async with aclosing(reader.read(part, PartDecoder(part.encoding))) as pieces:
-        async for piece in pieces:
-            content += piece[: max_bytes - len(content)]
-            if len(content) == max_bytes:
-                break
-    return bytes(content)
+def _check_part_id(part_id: str) -> None:
+    if not _PART_ID.fullmatch(part_id):
+        raise validate.bad_field_error(
+            "part_id", 'must be a part_id that GetDisplayMessage returned, such as "1.2"'
+        )
+
+
+async def _open_attached(root: ReadablePart, part_id: str) -> ReadablePart:
+    found = await nested_messages.find_part(root, part_id)
+    attached = await nested_messages.open_attached(found) if found else None
+    if attached is None:
+        raise errors.BlobNotFoundError(
+            f"part {part_id} is not an attached message, or is encoded and larger than "
+            f"{nested_messages.DECODED_MAX_BYTES} bytes"
+        )
+    return attached
 
 
 async def _find_message(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from itertools import accumulate
 from typing import Self, TypeVar
 
@@ -62,6 +64,23 @@ class PartReader:
             yield decoded[skip_bytes:]
             begin, skip_bytes = self._starts[number + 1], max(0, skip_bytes - len(decoded))
         yield decoder.finish()[skip_bytes:]
+
+    async def read_prefix(self, part: BodyPart, max_bytes: int) -> bytes:
+        """Return the first `max_bytes` of the decoded bytes of a part."""
+        content = bytearray()
+        async with aclosing(self.read(part, PartDecoder(part.encoding))) as pieces:
+            async for piece in pieces:
+                content += piece[: max_bytes - len(content)]
+                if len(content) == max_bytes:
+                    break
+        return bytes(content)
+
+    def for_content(self, content: bytes) -> Self:
+        """Return a reader for the parts of a nested message that has been decoded in memory."""
+        reader = copy.copy(self)
+        reader._starts = [0, len(content)]
+        reader._current = 0, content
+        return reader
 
     async def run(self, decode: Callable[[], T], size_bytes: int) -> T:
         """Run a function that processes `size_bytes`, without blocking the event loop for long."""

@@ -49,11 +49,12 @@ async def add_snippets(
 
     def build_snippet(message_id: str, derived: bytes, raw: bytes) -> pb.SearchSnippet:
         subject = message_pb2.Derived.FromString(derived).envelope.subject
-        body = message_text.extract_body_text(raw) if raw else ""
+        versions = message_text.iter_body_versions(raw)
+        candidates = (excerpts.build_excerpt(each, in_body) for each in versions)
         return pb.SearchSnippet(
             message_id=message_id,
             subject=_to_proto(excerpts.build_excerpt(subject, in_subject)),
-            body=_to_proto(excerpts.build_excerpt(body, in_body)),
+            body=_to_proto(next(filter(None, candidates), None)),
         )
 
     for message, record in zip(response.messages[:SNIPPETS_MAX], records, strict=False):

@@ -13,6 +13,7 @@ from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from mailraft.v1 import blob_pb2 as _blob_pb2
 from mailraft.v1 import common_pb2 as _common_pb2
+from mailraft.v1 import compose_pb2 as _compose_pb2
 from mailraft.v1 import message_pb2 as _message_pb2
 import builtins as _builtins
 import sys
@@ -33,14 +34,29 @@ class GetDisplayMessageRequest(_message.Message):
     READ_OPTIONS_FIELD_NUMBER: _builtins.int
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     MAX_TEXT_BYTES_FIELD_NUMBER: _builtins.int
+    HEADER_NAMES_FIELD_NUMBER: _builtins.int
+    CONVERT_HTML_FIELD_NUMBER: _builtins.int
+    PART_ID_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     message_id: _builtins.str
     max_text_bytes: _builtins.int
     """Truncates the text of each part to this many bytes. 0 and values above 1 MiB mean 1 MiB, which
     is also the limit for all parts of text_body together, and for all parts of html_body.
     """
+    convert_html: _builtins.bool
+    """Converts the HTML parts of text_body to plain text, which then have the type text/plain."""
+    part_id: _builtins.str
+    """Displays the message that is attached in this part instead. Fails with BLOB_NOT_FOUND if the
+    part is not a message.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def header_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 100 names of header fields to return, such as "List-Unsubscribe", or "*" for all. Servers
+        before 0.7.0 ignore this and the next two fields.
+        """
+
     def __init__(
         self,
         *,
@@ -48,10 +64,13 @@ class GetDisplayMessageRequest(_message.Message):
         read_options: _common_pb2.ReadOptions | None = ...,
         message_id: _builtins.str = ...,
         max_text_bytes: _builtins.int = ...,
+        header_names: _abc.Iterable[_builtins.str] | None = ...,
+        convert_html: _builtins.bool = ...,
+        part_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "max_text_bytes", b"max_text_bytes", "message_id", b"message_id", "read_options", b"read_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "convert_html", b"convert_html", "header_names", b"header_names", "max_text_bytes", b"max_text_bytes", "message_id", b"message_id", "part_id", b"part_id", "read_options", b"read_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -68,6 +87,8 @@ class GetDisplayMessageResponse(_message.Message):
     HTML_BODY_FIELD_NUMBER: _builtins.int
     ATTACHMENTS_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    ATTACHED_ENVELOPE_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     truncated: _builtins.bool
     """True if parts or header fields were omitted, because the message has more than 1,000 parts, 32
@@ -94,6 +115,18 @@ class GetDisplayMessageResponse(_message.Message):
     def attachments(self) -> _containers.RepeatedCompositeFieldContainer[Global___DisplayPart]:
         """The parts that are in neither body, and the images, audio and video that are not in both. This
         includes the images to which the HTML refers by content_id. An attached message is one part.
+        Opaque signed mail (S/MIME) of up to 16 MiB is displayed without verifying its signature, and
+        its last attachment is the signed data.
+        """
+
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[_compose_pb2.HeaderField]:
+        """The fields that header_names selects, in their order, up to 256 KiB. Names are in lower case."""
+
+    @_builtins.property
+    def attached_envelope(self) -> _message_pb2.Envelope:
+        """Set if the request has a part_id: the subject and the addresses of the attached message.
+        `message` remains the stored message.
         """
 
     def __init__(
@@ -106,10 +139,12 @@ class GetDisplayMessageResponse(_message.Message):
         html_body: _abc.Iterable[Global___DisplayPart] | None = ...,
         attachments: _abc.Iterable[Global___DisplayPart] | None = ...,
         truncated: _builtins.bool = ...,
+        headers: _abc.Iterable[_compose_pb2.HeaderField] | None = ...,
+        attached_envelope: _message_pb2.Envelope | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "served", b"served"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached_envelope", b"attached_envelope", "message", b"message", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachments", b"attachments", "html_body", b"html_body", "message", b"message", "served", b"served", "state", b"state", "text_body", b"text_body", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached_envelope", b"attached_envelope", "attachments", b"attachments", "headers", b"headers", "html_body", b"html_body", "message", b"message", "served", b"served", "state", b"state", "text_body", b"text_body", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -151,7 +186,7 @@ class DisplayPart(_message.Message):
     """The URI of Content-Location."""
     text: _builtins.str
     """The content of a text part in text_body or html_body, with LF instead of CRLF. HTML is not
-    sanitized.
+    sanitized. The lines of a paragraph in format=flowed are joined (RFC 3676).
     """
     text_truncated: _builtins.bool
     """True if `text` is only the beginning of the part. It never ends within a character or an HTML

@@ -7,6 +7,11 @@ namespace mime {
 
 constexpr int TOKENS_MAX = 5'000;
 constexpr size_t ENOUGH_CHARS = 384;
+constexpr TextView ZERO_WIDTH = U"\xad\x34f\x200b\x200c\x200d\x2060\xfeff";
+
+inline bool is_padding(char32_t c) {
+  return is_whitespace(c) || (c >= 0x80 && ZERO_WIDTH.find(c) != NOT_FOUND);
+}
 
 // Decodes a character reference after its "&". Uncommon names are left to Python.
 inline char32_t read_entity(TextCursor& from) {
@@ -86,7 +91,7 @@ inline Text html_to_text(TextView markup) {
   Text text;
   auto add_words = [&](TextView words) {
     std::replace_copy(words.begin(), words.end(), back_inserter(text), U'\n', U' ');
-    size += depth ? 0 : strip(words, is_whitespace).size();
+    if (!depth) size += strip(TextView(unescape(words)), is_padding).size();
   };
   for (int token = 0; token < TOKENS_MAX && !from.at_end() && size <= ENOUGH_CHARS; token++) {
     if (!from.skip("<")) {

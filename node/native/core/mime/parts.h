@@ -109,7 +109,8 @@ class BodyScanner {
     Cursor from{kind};
     if (!from.skip("application/")) return false;
     from.skip("x-");
-    return is_in(from.rest, {"pgp-signature", "pgp-encrypted", "pkcs7-signature", "pkcs7-mime"});
+    require(from.rest != "pkcs7-mime");
+    return is_in(from.rest, {"pgp-signature", "pgp-encrypted", "pkcs7-signature"});
   }
 
   bool is_attachment(const Header& part, const Value& type, Bytes parent_subtype) const {

@@ -38,7 +38,7 @@ inline bool keep_unquoted(TextView text, vector<TextView>& kept) {
       in_quote = true;
     } else if (line.starts_with("-----") || line.starts_with("_____")) {
       if (size) return true;
-    } else if (TextView words = strip(line.rest, is_whitespace); !words.empty()) {
+    } else if (TextView words = strip(line.rest, is_padding); !words.empty()) {
       in_quote = false;
       kept.push_back(words);
       size += words.size();
@@ -49,7 +49,6 @@ inline bool keep_unquoted(TextView text, vector<TextView>& kept) {
 }
 
 inline string shorten(const vector<TextView>& lines) {
-  constexpr TextView ZERO_WIDTH = U"\xad\x34f\x200b\x200c\x200d\x2060\xfeff";
   string preview;
   size_t count = 0;
   auto add = [&](char32_t c) {
@@ -60,7 +59,7 @@ inline string shorten(const vector<TextView>& lines) {
     for (char32_t c : line) {
       if (is_whitespace(c)) {
         begins_word = true;
-      } else if (c && (c < 0x80 || ZERO_WIDTH.find(c) == NOT_FOUND)) {
+      } else if (c && !is_padding(c)) {
         if (begins_word && count) add(' ');
         add(c);
         begins_word = false;

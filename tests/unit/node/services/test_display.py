@@ -21,7 +21,7 @@ from mailraft.migrate.corpus import Corpus, default_path
 from mailraft.v1 import delivery_pb2, display_pb2_grpc
 from mailraft.v1 import display_pb2 as pb
 from mailraft.wire import errors
-from mime_mail import make_file, make_multipart, make_part
+from mime_mail import make_file, make_multipart, make_part, make_signed
 
 MIB = 1024 * 1024
 
@@ -220,3 +220,111 @@ async def test_samples_agree_with_the_email_package(viewer: Viewer) -> None:
                 assert part.text == text.replace("\r\n", "\n"), sample.name
             compared += 1
     assert compared >= 20
+
+
+@pytest.mark.parametrize(
+    ("parameters", "body", "expected"),
+    [
+        ("format=flowed", "one \ntwo\nthree\n", "one two\nthree\n"),
+        ("format=Flowed; DelSp=Yes", "tok \nen  \nnext", "token next"),
+        ("format=flowed", "> one \n> two \n>> three \nfour", "> one two \n>> three \nfour"),
+        ("format=flowed", "bye \n-- \nAnna\n From \n >here", "bye \n-- \nAnna\nFrom >here"),
+        ("format=flowed", "\n>\none \n\ntwo", "\n>\none \ntwo"),
+        ("delsp=yes", "one \ntwo", "one \ntwo"),
+    ],
+)
+async def test_flowed_text(viewer: Viewer, parameters: str, body: str, expected: str) -> None:
+    """Soft line breaks are removed, but not across quote depths or before a signature."""
+    raw = make_part(f"text/plain; {parameters}", body.replace("\n", "\r\n").encode())
+    assert (await viewer.show(raw)).text_body[0].text == expected
+
+
+@pytest.mark.parametrize(("start", "body_id"), [("<root>", "2"), ("root", "2"), ("<none>", "1")])
+async def test_the_root_of_related_parts(viewer: Viewer, start: str, body_id: str) -> None:
+    """The parameter `start` names the body, and the first part is the default."""
+    parts = [make_part("text/html", b"x", f"Content-ID: <{name}>") for name in ("frame", "root")]
+    shown = await viewer.show(make_multipart(f'related; start="{start}"', *parts))
+    assert [each.part_id for each in shown.html_body] == [body_id]
+    assert len(shown.attachments) == 1
+
+
+async def test_opaque_signed_mail(viewer: Viewer) -> None:
+    """The signed content is displayed and previewed, and its files can be downloaded."""
+    entity = make_multipart("mixed", make_part("text/plain", b"Hello"), make_file("a.bin", b"\0\1"))
+    shown = await viewer.show(make_signed(entity))
+    assert shown.text_body[0].text == shown.message.derived.preview == "Hello"
+    assert shown.message.derived.has_attachment
+    assert [each.name for each in shown.attachments] == ["a.bin", "smime.p7m"]
+    assert await viewer.download(shown.attachments[0].part_id) == b"\0\1"
+    assert entity in await viewer.download(shown.attachments[1].part_id)
+
+
+@pytest.mark.parametrize("before", [[], [make_part("text/plain")]])
+async def test_a_signed_file_is_an_attachment(viewer: Viewer, before: list[bytes]) -> None:
+    """A signed document is not mistaken for signed mail."""
+    raw = make_multipart("mixed", *before, make_signed(b"%PDF", "invoice.pdf.p7m"))
+    shown = await viewer.show(raw)
+    assert shown.message.derived.has_attachment
+    assert [each.name for each in shown.attachments] == ["invoice.pdf.p7m"]
+
+
+@pytest.mark.parametrize("is_encoded", [False, True])
+async def test_an_attached_message_is_opened(viewer: Viewer, is_encoded: bool) -> None:
+    """A part ID selects the header, the text and the files of an attached message."""
+    entity = make_multipart("mixed", make_part("text/plain", b"Inner"), make_file("a.bin", b"abc"))
+    inner = b"Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\n" + entity
+    attached = make_file("a.eml", inner) if is_encoded else make_part("message/rfc822", inner)
+    raw = b"Subject: Outer\r\n" + make_multipart("mixed", make_part("text/plain"), attached)
+    shown = await viewer.show(raw, part_id="2", header_names=["SUBJECT"])
+    assert shown.attached_envelope.subject == "Grüße"
+    assert [(each.name, each.value) for each in shown.headers] == [("subject", "Grüße")]
+    assert shown.text_body[0].text == "Inner"
+    assert await viewer.download(shown.attachments[0].part_id) == b"abc"
+    for part_id in ("1", "3"):
+        error = await expect_error(viewer.show(raw, part_id=part_id))
+        assert isinstance(error, errors.BlobNotFoundError)
+
+
+async def test_header_fields_are_bounded(viewer: Viewer) -> None:
+    """Fields are unfolded and keep their order, and a huge header is reported as truncated."""
+    raw = b"List-Id: a\r\n b\r\nX: 1\r\nList-Id: c\r\n\r\nList-Id: body"
+    shown = await viewer.show(raw, header_names=["list-id"])
+    assert [each.value for each in shown.headers] == ["a b", "c"]
+    shown = await viewer.show((b"X: " + b"\xff" * 900 + b"\r\n") * 200 + raw, header_names=["*"])
+    assert shown.truncated
+    assert 200_000 < shown.ByteSize() < 300_000
+
+
+async def test_html_is_converted_to_text(viewer: Viewer) -> None:
+    """The text keeps paragraphs, lists, quotations and links, also after long styles."""
+    html = (
+        f"<style>{'p{}' * 9_000}</style><p>Hello\n <b>An</b>na,<br>see "
+        '<a href="https://example.org/?a&amp;b">this</a>.</p><ul><li>one<li>1 &lt; 2</ul>'
+        "<blockquote>Why?</blockquote><pre>a\n  b</pre><table><tr><td>x<td>y</table>"
+    )
+    raw = make_part("text/html", html.encode())
+    shown = await viewer.show(raw, convert_html=True, max_text_bytes=200)
+    assert shown.text_body[0].text == (
+        "Hello Anna,\nsee this <https://example.org/?a&b>.\n\n- one\n- 1 < 2\n\n> Why?\n\n"
+        "a\n  b\n\nx y"
+    )
+    assert shown.text_body[0].media_type == "text/plain"
+    assert shown.html_body[0].media_type == "text/html"
+
+
+@pytest.mark.parametrize(
+    ("charset", "body"),
+    [("iso-2022-jp", b'\x1b$B-!-j|b$"\x1b(B'), ("euc-jp", b"\xad\xa1\xad\xea\xfc\xe2\xa4\xa2")],
+)
+async def test_japanese_vendor_characters(viewer: Viewer, charset: str, body: bytes) -> None:
+    """The characters that Windows adds to JIS X 0208 are decoded."""
+    shown = await viewer.show(make_part(f"text/plain; charset={charset}", body))
+    assert shown.text_body[0].text == shown.message.derived.preview == "①㈱髙あ"
+    assert not shown.text_body[0].encoding_problem
+
+
+@pytest.mark.parametrize("padding", ["<td>&nbsp;</td>", "&zwnj;&nbsp;", "<td>&#847; &shy;</td>"])
+async def test_padding_does_not_fill_the_preview(viewer: Viewer, padding: str) -> None:
+    """The preview shows the text that follows empty cells and invisible characters."""
+    shown = await viewer.show(make_part("text/html", f"{padding * 500}<p>Your order".encode()))
+    assert shown.message.derived.preview == "Your order"

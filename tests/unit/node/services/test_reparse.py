@@ -147,3 +147,18 @@ async def test_a_damaged_body_does_not_block_reparsing() -> None:
         while await harness.leader().run_once():
             pass
         assert subjects(node, ALICE) == ["old", "1"]
+
+
+@pytest.mark.parametrize(("preview", "subject"), [("", "0"), ("\ufffd", "0"), ("Hello", "old")])
+async def test_only_suspect_messages_of_version_2_are_read(preview: str, subject: str) -> None:
+    """An upgrade from 0.6.0 reads only the messages whose preview is missing or damaged."""
+    async with start_fake_node() as (node, calls):
+        await calls.create(ALICE)
+        old = delivery(MESSAGES[0], ALICE)
+        old.derived.CopyFrom(OLD)
+        old.derived.parser_version = 2
+        old.derived.preview = preview
+        await calls.deliver(old)
+        while await ReparseHarness(node).leader().run_once():
+            pass
+        assert subjects(node, ALICE) == [subject]

@@ -16,6 +16,7 @@ from mailraft.node.services.reading import snippets
 from mailraft.v1 import message_service_pb2_grpc
 from mailraft.v1 import search_pb2 as pb
 from mailraft.wire import errors
+from mime_mail import make_multipart, make_part
 from served_node import serve_node
 
 ANY, BODY, SUBJECT = pb.TEXT_FIELD_ANY, pb.TEXT_FIELD_BODY, pb.TEXT_FIELD_SUBJECT
@@ -179,3 +180,12 @@ def test_blocking_client(address: str) -> None:
         [stored] = client.append("bob", [OFFER])
         page = client.search_messages("bob", text(ANY, "sofa"), snippets=True)
         assert highlight(page.snippets[stored.message_id].subject) == "Red [sofa]"
+
+
+async def test_a_snippet_shows_one_alternative(mail: AsyncClient) -> None:
+    """The text is not followed by its HTML version, which is used if only that matches."""
+    html = make_multipart("related", make_part("text/html", b"<p>The red sofa is sold."))
+    plain = make_part("text/plain", b"The sofa is sold.")
+    await mail.append("alice", [make_multipart("alternative", plain, html)])
+    assert await find_snippet(mail, text(BODY, "sofa")) == ("", "The [sofa] is sold.")
+    assert await find_snippet(mail, text(BODY, "red")) == ("", "The [red] sofa is sold.")

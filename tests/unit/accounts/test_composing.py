@@ -1,0 +1,206 @@
+"""Tests composed messages by reading them with Python's `email` package."""
+
+import asyncio
+import email
+import email.policy
+import re
+from collections.abc import AsyncIterator
+from email.message import EmailMessage
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from imap_gateway import run_single_node
+from mailraft.accounts.submissions.composing import Authorship, compose, reads_stored_mail
+from mailraft.client import AsyncClient
+from mailraft.v1.compose_pb2 import MessageFields
+from mailraft.wire import errors, limits
+from mime_mail import make_file, make_multipart, make_part
+
+AUTHORSHIP = Authorship("desk@example.org", ["help@example.org"], bytes(16), 1_800_000_000)
+HEADER = (
+    b"From: =?utf-8?q?J=C3=BCrgen?= <j@example.net>\r\nTo: Help@example.org, a@example.net\r\n"
+    b"Cc: Team: j@example.net, b@example.net;\r\nBcc: secret@example.net\r\n"
+    b"Subject: Printer\r\nMessage-ID: <2@x>\r\nIn-Reply-To: <1@x>\r\n"
+)
+RELATED = make_multipart(
+    "related",
+    make_part("text/html", b'<p>It is &lt;broken&gt;.<img src="cid:logo">'),
+    make_part("image/png", b"png", "Content-ID: <logo>"),
+)
+ORIGINAL = HEADER + make_multipart("mixed", RELATED, make_file("log.bin", b"\0\xff"))
+WORDS = st.sampled_from([*"aZ9üß日😀\"\\,;:<>@()'%*=", "=?utf-8?q?a=0Ab?=", "x y", "Пушкин"])
+LINES = st.lists(WORDS, max_size=8).map(lambda words: f"a{''.join(words)}z")
+TEXTS = st.lists(WORDS | st.sampled_from([*"\n\t .", "--", "x" * 1_200])).map("".join)
+
+
+@pytest.fixture
+async def mail(tmp_path: Path) -> AsyncIterator[AsyncClient]:
+    """Yield a client of a node that has the account desk."""
+    async with run_single_node(tmp_path) as address, AsyncClient(address, insecure=True) as client:
+        await client.create_account("desk")
+        yield client
+
+
+async def build(mail: AsyncClient | None = None, **fields: Any) -> EmailMessage:
+    """Compose a message twice, check its syntax, and parse it."""
+    raw = await compose(mail, "desk", MessageFields(**fields), AUTHORSHIP)
+    assert raw == await compose(mail, "desk", MessageFields(**fields), AUTHORSHIP)
+    assert all(re.fullmatch(rb"[ -~\t]{0,998}", line) for line in raw.split(b"\r\n"))
+    message = email.message_from_bytes(raw, policy=email.policy.default)
+    assert not any(part.defects for part in message.walk())
+    return message
+
+
+async def store(mail: AsyncClient, raw: bytes) -> str:
+    """Store a message, and return its ID."""
+    [stored] = await mail.append("desk", [raw])
+    return stored.message_id
+
+
+def read_text(message: EmailMessage, subtype: str = "plain") -> str:
+    """Return one body of a message with LF line ends."""
+    return message.get_body([subtype]).get_content().replace("\r\n", "\n")
+
+
+@settings(max_examples=60)
+@given(name=LINES, subject=LINES, file_name=LINES, text=TEXTS, data=st.binary())
+def test_values_survive(name: str, subject: str, file_name: str, text: str, data: bytes) -> None:
+    """Another parser reads exactly the values that were given."""
+    file_name = file_name.replace("=?", "")  # Python decodes such a file name twice.
+    message = asyncio.run(
+        build(
+            to=[{"name": name, "email": "a@bücher.example"}],
+            subject=subject,
+            text=f"{text}\n",
+            attachments=[{"name": file_name, "data": data}],
+        )
+    )
+    [address] = message["To"].addresses
+    assert (address.display_name, address.addr_spec) == (name, "a@xn--bcher-kva.example")
+    assert message["Subject"] == subject
+    assert read_text(message) == f"{text}\n"
+    [file] = message.iter_attachments()
+    assert (file.get_filename(), file.get_content()) == (file_name, data)
+
+
+async def test_the_longest_values() -> None:
+    """Values at their limits fit into the lines of SMTP."""
+    files = [{"name": "😀" * 255, "data": b""}]
+    message = await build(from_address={"name": "😀" * 150}, subject="x" * 2_000, attachments=files)
+    assert message["Subject"] == "x" * 2_000
+    assert message["From"] == "😀" * 150 + " <desk@example.org>"
+    assert next(message.iter_attachments()).get_filename() == "😀" * 255
+
+
+async def test_structure() -> None:
+    """Inline images belong to the HTML, and types follow from names."""
+    files = [
+        {"name": "logo.PNG", "content_id": "logo", "data": b"png"},
+        {"media_type": "text/calendar; method=REQUEST", "data": "ü".encode()},
+        {"name": "long.eml", "data": b"A: b\r\n\r\n" + b"x" * 999},
+    ]
+    parts = list((await build(text="a", html="<p>a", attachments=files)).walk())
+    assert [each.get_content_subtype() for each in parts] == [
+        *("mixed", "alternative", "plain", "related", "html", "png", "calendar", "octet-stream")
+    ]
+    assert (parts[5]["Content-ID"], parts[5].get_content_disposition()) == ("<logo>", "inline")
+    assert (parts[6].get_param("method"), parts[6].get_content()) == ("REQUEST", "ü")
+
+
+@pytest.mark.parametrize("separator", ["\r\n", "\n", "\r", "\0", "\x85", "\u2028"])
+async def test_no_value_adds_a_field(separator: str) -> None:
+    """A line break in any value of the header is refused."""
+    value = f"a{separator}Bcc: b@example.net"
+    cases = [
+        {"subject": value},
+        *({"from_address": {key: value}} for key in ("name", "email")),
+        *({"cc": [{"email": "a@x", key: value}]} for key in ("name", "email")),
+        *({"headers": [{"name": "X", key: value}]} for key in ("name", "value")),
+        *(
+            {"attachments": [{"data": b"", key: value}]}
+            for key in ("name", "media_type", "content_id")
+        ),
+    ]
+    for fields in cases:
+        with pytest.raises(errors.BadFieldError, match=f"fields.{next(iter(fields))}"):
+            await build(**fields)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *({"headers": [{"name": name}]} for name in ("BCC", "From", "Resent-To", "Content-Type")),
+        *({"to": [{"email": address}]} for address in ("", "a@x, b@x", "a b@x", "a@x..y")),
+        {"to": [{"email": "a@x"}] * 1_001},
+        {"attachments": [{"name": "a"}]},
+        {"attachments": [{"data": b"", "media_type": "multipart/mixed"}]},
+        {"text": "\0"},
+    ],
+)
+async def test_bad_fields(fields: dict[str, Any]) -> None:
+    """The error names the field."""
+    with pytest.raises(errors.BadFieldError, match=f"fields.{next(iter(fields))}"):
+        await build(**fields)
+
+
+async def test_the_encoded_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file that fits only before it is encoded is refused."""
+    monkeypatch.setattr(limits, "UPLOAD_MAX_BYTES", 10_000)
+    with pytest.raises(errors.MessageTooLargeError):
+        await build(attachments=[{"data": bytes(9_000)}])
+
+
+async def test_reply(mail: AsyncClient) -> None:
+    """A reply to all omits the account, duplicates and hidden recipients, and quotes safely."""
+    reply = {"message_id": await store(mail, ORIGINAL), "to_all": True, "quote": True}
+    message = await build(mail, reply=reply, text="Fixed.", html="<p>Fixed.")
+    assert message["To"] == "Jürgen <j@example.net>"
+    assert (message["Cc"], message["Bcc"]) == ("a@example.net, b@example.net", None)
+    assert message["Subject"] == "Re: Printer"
+    assert (message["In-Reply-To"], message["References"]) == ("<2@x>", "<1@x> <2@x>")
+    assert read_text(message) == "Fixed.\n\nJürgen <j@example.net> wrote:\n> It is <broken>.\n"
+    assert "&lt;broken&gt;" in read_text(message, "html")
+
+
+async def test_the_recipient_of_a_reply(mail: AsyncClient) -> None:
+    """Reply-To counts, also from a contact form, but sent mail is answered to its recipient."""
+    for header in (
+        b"From: a@x\r\nReply-To: b@x\r\nTo: help@example.org",
+        b"From: desk@example.org\r\nReply-To: b@x\r\nTo: help@example.org",
+        b"From: desk@example.org\r\nReply-To: help@example.org\r\nTo: b@x",
+    ):
+        message_id = await store(mail, header + b"\r\nCc: c@x\r\nSubject: RE: a\r\n\r\n")
+        message = await build(mail, reply={"message_id": message_id})
+        assert (message["To"], message["Cc"], message["Subject"]) == ("b@x", None, "RE: a")
+
+
+@pytest.mark.parametrize("as_attachment", [False, True])
+async def test_forward(mail: AsyncClient, as_attachment: bool) -> None:
+    """A forward carries the text, the images and the files of the original, but not its Bcc."""
+    forward = {"message_id": await store(mail, ORIGINAL), "as_attachment": as_attachment}
+    message = await build(mail, forward=forward, text="See below.")
+    assert (message["Subject"], message["References"]) == ("Fwd: Printer", "<1@x> <2@x>")
+    assert b"secret" not in message.as_bytes()
+    parts = {each.get_content_type(): each for each in message.walk()}
+    assert ("message/rfc822" in parts) == as_attachment
+    assert "cid:logo" in parts["text/html"].get_content()
+    assert parts["image/png"]["Content-ID"] == "<logo>"
+    assert parts["application/octet-stream"].get_content() == b"\0\xff"
+
+
+async def test_stored_attachments(mail: AsyncClient) -> None:
+    """An upload and a part of a stored message can be attached, and both count as reading."""
+    files = [
+        {"name": "a.pdf", "blob_id": await mail.upload("desk", b"%PDF")},
+        {"part": {"message_id": await store(mail, ORIGINAL), "part_id": "2"}},
+    ]
+    message = await build(mail, attachments=files)
+    attached = {each.get_filename(): each.get_content() for each in message.iter_attachments()}
+    assert attached == {"a.pdf": b"%PDF", "log.bin": b"\0\xff"}
+    assert all(reads_stored_mail(MessageFields(attachments=[each])) for each in files)
+    assert reads_stored_mail(MessageFields(forward={}))
+    assert not reads_stored_mail(MessageFields(attachments=[{"data": b""}]))
