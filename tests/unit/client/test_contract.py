@@ -55,6 +55,16 @@ def test_the_descriptor_set_is_complete(tmp_path: Path) -> None:
         assert pool.FindMethodByName(f"{method.service}.{method.name}")
 
 
+@pytest.mark.parametrize("option", ["", "--java-multiple-files"])
+def test_java_classes_are_top_level_only_on_request(tmp_path: Path, option: str) -> None:
+    """The option is in the compiled files, and the default keeps the released names."""
+    assert run_line(f"protos {tmp_path} {option}").exit_code == 0
+    protoc = [sys.executable, "-Im", "grpc_tools.protoc", "-I.", "--descriptor_set_out=out"]
+    subprocess.run([*protoc, "mailraft/v1/account.proto"], cwd=tmp_path, check=True)
+    [file] = descriptor_pb2.FileDescriptorSet.FromString((tmp_path / "out").read_bytes()).file
+    assert file.options.java_multiple_files == bool(option)
+
+
 def test_a_directory_that_cannot_be_written(tmp_path: Path) -> None:
     """The error names the path and the cause."""
     (tmp_path / "file").touch()
