@@ -122,6 +122,10 @@ PARSER_VERSION_3 = 6
 FEED = 6
 # A message that links several threads merges them.
 THREAD_MERGES = 6
+# A change of keywords or a move can select a thread.
+THREAD_WRITES = 6
+# State tokens identify the rights of a delegate of single mailboxes, who can then list changes.
+SHARED_CHANGES = 6
 # This table maps each feature level to the release that introduced it.
 VERSIONS = MappingProxyType(
     {1: "0.2.0", 2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
@@ -143,6 +147,11 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.LevelPolicy.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.internal.v1.Command.undelete_window_ms": UNDELETE_WINDOW,
         "mailraft.internal.v1.Command.grantee_ids": SHARING,
+        "mailraft.internal.v1.Selection.is_thread": THREAD_WRITES,
+        "mailraft.internal.v1.Selection.resume_message": THREAD_WRITES,
+        "mailraft.internal.v1.MoveMessages.thread_sources": THREAD_WRITES,
+        "mailraft.internal.v1.ChangeOutcome.resume_message": THREAD_WRITES,
+        "mailraft.internal.v1.MapOutcome.resume_message": THREAD_WRITES,
         "mailraft.internal.v1.Command.set_rights": SHARING,
         "mailraft.internal.v1.Reply.rights": SHARING,
         "mailraft.internal.v1.GranteeRecord": SHARING,

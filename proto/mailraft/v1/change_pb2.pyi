@@ -136,6 +136,12 @@ class ListChangesRequest(_message.Message):
     """A state token from any response for this account. An empty value fails with BAD_FIELD; for an
     initial synchronization, list the objects and keep the state of the first page. A state that is
     too old fails with STATE_TOO_OLD, so changes are never silently skipped.
+
+    A principal that can read only some mailboxes must pass a new_state, or its own state from
+    ListMailboxes, ListMessages, SearchMessages or QueryMessages, and gets STATE_TOO_OLD if its
+    rights have changed. It receives the types MAILBOX and MESSAGE. A message is destroyed when it
+    leaves those mailboxes, and created when it may have entered them, so a created ID can be one
+    that the caller already has.
     """
     page_size: _builtins.int
     """The maximum number of IDs to return."""

@@ -357,6 +357,32 @@ OBJECT_TYPE_DOCUMENT: ObjectType.ValueType  # 5
 """Reported only on request, because older clients do not know it. The ID is the document's name."""
 Global___ObjectType: _TypeAlias = ObjectType  # noqa: Y015
 
+class _TrashFilter:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _TrashFilterEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TrashFilter.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    TRASH_FILTER_UNSPECIFIED: _TrashFilter.ValueType  # 0
+    """Leaves out the messages that are only in the Trash, unless the thread has no others."""
+    TRASH_FILTER_ONLY: _TrashFilter.ValueType  # 1
+    """Only the messages in the Trash. Use this for a row of the Trash's own list."""
+    TRASH_FILTER_INCLUDE: _TrashFilter.ValueType  # 2
+    """All messages."""
+
+class TrashFilter(_TrashFilter, metaclass=_TrashFilterEnumTypeWrapper):
+    """Selects among the messages of a thread. A mail application shows those in the mailbox with the
+    role TRASH as a separate thread (RFC 8621 section 2).
+    """
+
+TRASH_FILTER_UNSPECIFIED: TrashFilter.ValueType  # 0
+"""Leaves out the messages that are only in the Trash, unless the thread has no others."""
+TRASH_FILTER_ONLY: TrashFilter.ValueType  # 1
+"""Only the messages in the Trash. Use this for a row of the Trash's own list."""
+TRASH_FILTER_INCLUDE: TrashFilter.ValueType  # 2
+"""All messages."""
+Global___TrashFilter: _TypeAlias = TrashFilter  # noqa: Y015
+
 @_typing.final
 class ReadOptions(_message.Message):
     """The options of a read. If absent, the cluster's default consistency level applies."""
@@ -695,22 +721,65 @@ class MessageSelector(_message.Message):
 
     IDS_FIELD_NUMBER: _builtins.int
     UID_SET_FIELD_NUMBER: _builtins.int
+    THREAD_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def ids(self) -> Global___MessageIds: ...
     @_builtins.property
     def uid_set(self) -> Global___UidSet: ...
+    @_builtins.property
+    def thread(self) -> Global___ThreadSelector:
+        """Only for ModifyKeywords and MoveMessages, from feature level 6. Other calls, and nodes before
+        0.7.0, fail with BAD_FIELD.
+        """
+
     def __init__(
         self,
         *,
         ids: Global___MessageIds | None = ...,
         uid_set: Global___UidSet | None = ...,
+        thread: Global___ThreadSelector | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "selector", b"selector", "uid_set", b"uid_set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "selector", b"selector", "thread", b"thread", "uid_set", b"uid_set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "selector", b"selector", "uid_set", b"uid_set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "selector", b"selector", "thread", b"thread", "uid_set", b"uid_set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_selector: _TypeAlias = _typing.Literal["ids", "uid_set"]  # noqa: Y015
+    _WhichOneofReturnType_selector: _TypeAlias = _typing.Literal["ids", "uid_set", "thread"]  # noqa: Y015
     _WhichOneofArgType_selector: _TypeAlias = _typing.Literal["selector", b"selector"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_selector) -> _WhichOneofReturnType_selector | None: ...
 
 Global___MessageSelector: _TypeAlias = MessageSelector  # noqa: Y015
+
+@_typing.final
+class ThreadSelector(_message.Message):
+    """Selects the messages that a thread has when the call arrives. A retry with the same request_id
+    returns the first response, and leaves later messages alone. If no message is selected, the
+    response has thread_id in not_found_ids.
+
+    A call changes at most 1,000 messages. If its response has a remaining_thread, send that selector
+    with a new request_id.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    THREAD_ID_FIELD_NUMBER: _builtins.int
+    TRASH_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    thread_id: _builtins.str
+    """The ID of a thread that was merged selects the thread that it joined."""
+    trash: Global___TrashFilter.ValueType
+    cursor: _builtins.str
+    """Leave this empty. The server sets it in remaining_thread."""
+    def __init__(
+        self,
+        *,
+        thread_id: _builtins.str = ...,
+        trash: Global___TrashFilter.ValueType = ...,
+        cursor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "thread_id", b"thread_id", "trash", b"trash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadSelector: _TypeAlias = ThreadSelector  # noqa: Y015

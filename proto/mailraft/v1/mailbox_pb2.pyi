@@ -299,7 +299,8 @@ class GetMailboxRequest(_message.Message):
     thread_counts: _builtins.bool
     """Whether to set total_threads and unread_threads, for which a replica reads the account once. If
     absent, they are set unless that would take more than half a second, or would have to wait for
-    another account. False is the cheapest. Nodes before 0.6.0 never count threads.
+    another account. False is the cheapest. Nodes before 0.6.0 never count threads. A principal that
+    can read only some mailboxes must set it to true, and only those mailboxes count.
     """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...

@@ -476,7 +476,11 @@ class Thread(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     MESSAGE_IDS_FIELD_NUMBER: _builtins.int
+    MERGED_INTO_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    """The ID that was requested."""
+    merged_into_id: _builtins.str
+    """Set if the thread was merged: the ID of the thread that it joined, whose messages are listed."""
     @_builtins.property
     def message_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The messages of the thread by internal_time_ms, oldest first. Only the newest 1,000 are listed."""
@@ -486,10 +490,11 @@ class Thread(_message.Message):
         *,
         id: _builtins.str = ...,
         message_ids: _abc.Iterable[_builtins.str] | None = ...,
+        merged_into_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "message_ids", b"message_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "merged_into_id", b"merged_into_id", "message_ids", b"message_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

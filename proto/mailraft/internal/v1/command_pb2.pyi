@@ -1308,6 +1308,12 @@ class Selection(_message.Message):
 
     MESSAGES_FIELD_NUMBER: _builtins.int
     UIDS_FIELD_NUMBER: _builtins.int
+    IS_THREAD_FIELD_NUMBER: _builtins.int
+    RESUME_MESSAGE_FIELD_NUMBER: _builtins.int
+    is_thread: _builtins.bool
+    """True if the leader has taken `messages` from a thread."""
+    resume_message: _builtins.int
+    """The newest message of that thread that did not fit, or 0. The reply repeats it for retries."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """At most 1,000 distinct message numbers. Must not be combined with `uids`."""
@@ -1319,10 +1325,12 @@ class Selection(_message.Message):
         *,
         messages: _abc.Iterable[_builtins.int] | None = ...,
         uids: Global___UidSelection | None = ...,
+        is_thread: _builtins.bool = ...,
+        resume_message: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["uids", b"uids"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "uids", b"uids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_thread", b"is_thread", "messages", b"messages", "resume_message", b"resume_message", "uids", b"uids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1497,6 +1505,7 @@ class MoveMessages(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     IF_IN_STATE_FIELD_NUMBER: _builtins.int
     DUPLICATE_FIELD_NUMBER: _builtins.int
+    THREAD_SOURCES_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     source: _builtins.int
     """For a selection by message number: the mailbox from which the messages are removed."""
@@ -1508,6 +1517,10 @@ class MoveMessages(_message.Message):
     def target(self) -> Global___Target: ...
     @_builtins.property
     def if_in_state(self) -> Global___AccountState: ...
+    @_builtins.property
+    def thread_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a thread without `source`: each message leaves all of these mailboxes that it is in."""
+
     def __init__(
         self,
         *,
@@ -1517,10 +1530,11 @@ class MoveMessages(_message.Message):
         target: Global___Target | None = ...,
         if_in_state: Global___AccountState | None = ...,
         duplicate: _builtins.bool = ...,
+        thread_sources: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state", "messages", b"messages", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "duplicate", b"duplicate", "if_in_state", b"if_in_state", "messages", b"messages", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "duplicate", b"duplicate", "if_in_state", b"if_in_state", "messages", b"messages", "source", b"source", "target", b"target", "thread_sources", b"thread_sources"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2356,8 +2370,11 @@ class ChangeOutcome(_message.Message):
     MODIFIED_FIELD_NUMBER: _builtins.int
     NOT_FOUND_FIELD_NUMBER: _builtins.int
     RESUME_UID_FIELD_NUMBER: _builtins.int
+    RESUME_MESSAGE_FIELD_NUMBER: _builtins.int
     resume_uid: _builtins.int
     """For a selection by UID: the first UID that was not processed, or 0 if all were."""
+    resume_message: _builtins.int
+    """See Selection.resume_message."""
     @_builtins.property
     def changed(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChangedMessage]:
         """The messages that met the unchanged_since condition, in their new state."""
@@ -2375,10 +2392,11 @@ class ChangeOutcome(_message.Message):
         modified: _abc.Iterable[Global___ModifiedMessage] | None = ...,
         not_found: _abc.Iterable[_builtins.int] | None = ...,
         resume_uid: _builtins.int = ...,
+        resume_message: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "modified", b"modified", "not_found", b"not_found", "resume_uid", b"resume_uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "modified", b"modified", "not_found", b"not_found", "resume_message", b"resume_message", "resume_uid", b"resume_uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2457,7 +2475,10 @@ class MapOutcome(_message.Message):
     MAPPED_FIELD_NUMBER: _builtins.int
     NOT_FOUND_FIELD_NUMBER: _builtins.int
     RESUME_UID_FIELD_NUMBER: _builtins.int
+    RESUME_MESSAGE_FIELD_NUMBER: _builtins.int
     resume_uid: _builtins.int
+    resume_message: _builtins.int
+    """See Selection.resume_message."""
     @_builtins.property
     def mapped(self) -> _containers.RepeatedCompositeFieldContainer[Global___MappedMessage]: ...
     @_builtins.property
@@ -2468,10 +2489,11 @@ class MapOutcome(_message.Message):
         mapped: _abc.Iterable[Global___MappedMessage] | None = ...,
         not_found: _abc.Iterable[_builtins.int] | None = ...,
         resume_uid: _builtins.int = ...,
+        resume_message: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mapped", b"mapped", "not_found", b"not_found", "resume_uid", b"resume_uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mapped", b"mapped", "not_found", b"not_found", "resume_message", b"resume_message", "resume_uid", b"resume_uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
