@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from mailraft.v1 import document_pb2
 from mailraft.v1.options_pb2 import MethodPolicy
-from mailraft.wire import errors, method_policies
+from mailraft.wire import errors, method_policies, submissions
 
 
 class Permission(enum.StrEnum):
@@ -43,7 +43,7 @@ _INTERNAL_PREFIXES: Final = (
     "queue/",
     "quota/",
     "restore/",
-    "submissions/",
+    submissions.PREFIX,
     _WEB_PREFIX,
 )
 _QUOTA_OVERRIDES: Final = ("ignore_quota", "exceed_quota", "quota_grace_bytes")

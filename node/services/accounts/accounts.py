@@ -12,6 +12,7 @@ from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.mailstore.rights import grants
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
+from mailraft.node.services.accounts import scoped_listing
 from mailraft.node.services.accounts.domain_quota import apply_domain_quota
 from mailraft.node.services.accounts.logins import check_alias_targets
 from mailraft.node.services.accounts.usage import UsageCalculator
@@ -22,6 +23,7 @@ from mailraft.node.services.writing import mutations
 from mailraft.v1 import account_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors, metadata, tokens
+from mailraft.wire.server import access
 from mailraft.wire.slots import SLOTS
 
 FREEZE_MAX_MS = 60_000
@@ -220,7 +222,9 @@ class _AccountPage:
         point = await read_levels.wait_for_level(replica, level, call)
         slots = stale_routes.read_listed_slots(replica, call)
         self.response.served.append(read_levels.make_served(replica, point, call))
-        records, next_after = queries.list_accounts(point.view, after, self._remaining, slots)
+        records, next_after = scoped_listing.list_accounts(
+            point.view, access.get_scope(), after, self._remaining, slots
+        )
         for account_id, stored in records:
             record = stored
             if record.doomed_mailboxes:

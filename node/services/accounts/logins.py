@@ -16,6 +16,7 @@ from mailraft.node.mailstore.accounts import incarnations
 from mailraft.node.mailstore.queries import logins, queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
+from mailraft.node.services.accounts import scoped_listing
 from mailraft.node.services.accounts.login_state import LastLoginWriter
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.names.pointers import prepare_name
@@ -25,6 +26,7 @@ from mailraft.v1 import common_pb2
 from mailraft.v1 import login_pb2 as pb
 from mailraft.wire import errors, feature_levels, limits, tokens
 from mailraft.wire.alias_etags import ETAG_MAX_BYTES, compute_alias_etag
+from mailraft.wire.server import access
 
 # Verifying a password is expensive in CPU time and memory, so checks run one at a time and their
 # queue is bounded.
@@ -302,13 +304,14 @@ async def ListAliases(request: pb.ListAliasesRequest, call: HandlerCall) -> pb.L
     view, served = await _read_replica(replica, request.read_options, call)
     slots = stale_routes.read_listed_slots(replica, call)
     response, budget = pb.ListAliasesResponse(served=served), ResponseBudget()
-    for key, name, record in logins.scan_aliases(
-        view, after, validate.resolve_page_size(request.page_size), slots
+    for key, name, record in scoped_listing.list_aliases(
+        view, access.get_scope(), after, validate.resolve_page_size(request.page_size), slots
     ):
-        alias = to_alias(name, record, call)
-        if not budget.take(alias.ByteSize()):
-            break
-        response.aliases.append(alias)
+        if record is not None:
+            alias = to_alias(name, record, call)
+            if not budget.take(alias.ByteSize()):
+                break
+            response.aliases.append(alias)
         after = key
     if logins.has_more_aliases(view, after, slots):
         response.next_page_token = tokens.encode_page_token(token_scope, after)

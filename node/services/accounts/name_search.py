@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 
 from mailraft.node.common.interfaces import Effect
 from mailraft.node.query_index.shard_names import ShardNames
-from mailraft.node.query_index.usage_ranking import UsageRanking
+from mailraft.node.query_index.sorted_names import SortedNames
+from mailraft.node.query_index.usage_ranking import STEP_NAMES_MAX, UsageRanking
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services import read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
@@ -16,6 +17,8 @@ from mailraft.node.services.time_slicing import CallTimeSlice
 from mailraft.v1 import account_pb2 as pb
 from mailraft.wire import errors, limits, name_search
 from mailraft.wire.addresses import ascii_domain
+from mailraft.wire.server import access
+from mailraft.wire.server.account_scope import AccountScope
 
 _ACCOUNT_KINDS = frozenset({pb.NAME_KIND_USER, pb.NAME_KIND_TEAM})
 _KINDS = _ACCOUNT_KINDS | {pb.NAME_KIND_ALIAS, pb.NAME_KIND_GROUP}
@@ -41,16 +44,24 @@ class NameSearchHandler:
         for domain in request.domains:
             domains.add(ascii_domain(domain))
             await time_slice.yield_if_expired()
+        scope = access.get_scope()
         while True:
             # A snapshot or a split can invalidate the index during each pause.
             index = self._open_index(replica, call)
             is_built = self._build(replica, index, time_slice)
-            lists = index.select(kinds, domains) if is_built else []
+            lists = _select_lists(index, kinds, domains, scope) if is_built else []
             if is_built and all(_repeat(each.summarize_next, time_slice) for each in lists if text):
                 break
             if call.node.now_s() >= call.deadline_s:
                 raise errors.DeadlineExceededError("the names are still being indexed; try again")
             await time_slice.yield_if_expired()
+        used_domains = {each for each in domains if _select_lists(index, kinds, {each}, scope)}
+        if scope.patterns:
+            visible = _VisibleNames(scope)
+            for _ in visible.scan(lists):
+                await self._pause_scan(replica, index, call, time_slice)
+            lists = [visible.names]
+            used_domains &= visible.domains
         values: list[int] = []
         totals = None
         matches: Iterable[str]
@@ -62,7 +73,8 @@ class NameSearchHandler:
             values = ranking.values
             totals = ranking.totals
         elif request.HasField("target_user"):
-            matches = index.find_holders(kinds, request.target_user, request.after)
+            holders = index.find_holders(kinds, request.target_user, request.after)
+            matches = (each for each in holders if each in scope)
         else:
             searches = (each.search(text, request.after) for each in lists)
             matches = heapq.merge(*searches, key=name_search.get_sort_key)
@@ -74,7 +86,7 @@ class NameSearchHandler:
             names=names[:limit],
             more=len(names) > limit,
             total=sum(map(len, lists)),
-            used_domains=sorted(each for each in domains if index.select(kinds, [each])),
+            used_domains=sorted(used_domains),
             usage_values=values[:limit],
             usage_totals=totals,
         )
@@ -118,6 +130,39 @@ class NameSearchHandler:
     def _drop_index(self, replica: Replica) -> None:
         _, unsubscribe = self._indexes.pop(replica)
         unsubscribe()
+
+
+class _VisibleNames:
+    """Collects the names of a scope with patterns, for which the index has no lists."""
+
+    def __init__(self, scope: AccountScope) -> None:
+        self._scope = scope
+        self.names = SortedNames()
+        self.domains: set[str] = set()
+
+    def scan(self, lists: Iterable[SortedNames]) -> Iterator[None]:
+        """Copy the names of the scope, and yield where the lists may change."""
+        for names in lists:
+            last = ""
+            while batch := list(islice(names.search("", last), STEP_NAMES_MAX)):
+                for name in batch:
+                    if name in self._scope:
+                        self.names.add(name)
+                        self.domains.add(name_search.get_domain(name))
+                last = batch[-1]
+                yield
+        while self.names.summarize_next():
+            yield
+
+
+def _select_lists(
+    index: ShardNames, kinds: Collection[int], domains: set[str], scope: AccountScope
+) -> list[SortedNames]:
+    """Return the lists of the requested domains that can have a name of the caller's scope."""
+    if scope.patterns or not scope.is_limited:
+        return index.select(kinds, domains)
+    allowed = [each for each in scope.domains if not domains or each in domains]
+    return index.select(kinds, allowed) if allowed else []
 
 
 def _repeat(step: Callable[[], bool], time_slice: CallTimeSlice) -> bool:

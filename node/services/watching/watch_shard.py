@@ -28,6 +28,7 @@ from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.watching.changes import TYPES_BY_KIND
 from mailraft.v1 import change_pb2 as pb
 from mailraft.wire import errors, tokens
+from mailraft.wire.server import access
 from mailraft.wire.slots import SLOTS, compute_slot
 
 HEARTBEAT_S = 15.0
@@ -116,6 +117,8 @@ class WatchShardHandler:
             until_ms = jumps.read_clock_ms(view)
             rewinds = changes_shard.count_rewinds(view)
             async for name in _iterate_accounts(replica, changed_accounts, slots):
+                if name not in access.get_scope():
+                    continue
                 after = 0
                 while True:
                     _check_slots(replica, since, call)

@@ -43,7 +43,8 @@ class AccountServiceStub:
     """
     ListAccounts: _grpc.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
-    otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
+    otherwise unspecified. A certificate that is limited to domains gets only their accounts, and a
+    page may be empty although more follow. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
     """
     SearchNames: _grpc.UnaryUnaryMultiCallable[_account_pb2.SearchNamesRequest, _account_pb2.SearchNamesResponse]
     """Searches and counts the names of the accounts and aliases of one shard, except for those that
@@ -76,7 +77,8 @@ class AccountServiceAsyncStub(AccountServiceStub):
     """
     ListAccounts: _aio.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]  # type: ignore[assignment]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
-    otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
+    otherwise unspecified. A certificate that is limited to domains gets only their accounts, and a
+    page may be empty although more follow. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
     """
     SearchNames: _aio.UnaryUnaryMultiCallable[_account_pb2.SearchNamesRequest, _account_pb2.SearchNamesResponse]  # type: ignore[assignment]
     """Searches and counts the names of the accounts and aliases of one shard, except for those that
@@ -124,7 +126,8 @@ class AccountServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_account_pb2.ListAccountsResponse, _abc.Awaitable[_account_pb2.ListAccountsResponse]]:
         """Lists the accounts of all shards. Each account appears once, in an order that is stable but
-        otherwise unspecified. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
+        otherwise unspecified. A certificate that is limited to domains gets only their accounts, and a
+        page may be empty although more follow. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
         """
 
     @_abc_1.abstractmethod

@@ -209,15 +209,17 @@ class LoginServiceServicer:
     def LookUpName(self, request, context):
         """Returns the account or alias of a name, and its spellings in another letter case or with a
         domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
-        certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+        certificate that is limited to domains must have `account_id` or `address` in its scope, and
+        all names outside the scope appear to be unused.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAliases(self, request, context):
-        """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
-        BAD_PAGE_TOKEN.
+        """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
+        limited to domains gets only their aliases, and a page may be empty although more follow.
+        Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -78,11 +78,13 @@ class LoginServiceStub:
     LookUpName: _grpc.UnaryUnaryMultiCallable[_login_pb2.LookUpNameRequest, _login_pb2.LookUpNameResponse]
     """Returns the account or alias of a name, and its spellings in another letter case or with a
     domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
-    certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+    certificate that is limited to domains must have `account_id` or `address` in its scope, and
+    all names outside the scope appear to be unused.
     """
     ListAliases: _grpc.UnaryUnaryMultiCallable[_login_pb2.ListAliasesRequest, _login_pb2.ListAliasesResponse]
-    """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
-    BAD_PAGE_TOKEN.
+    """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
+    limited to domains gets only their aliases, and a page may be empty although more follow.
+    Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
     """
 
 @_typing.type_check_only
@@ -135,11 +137,13 @@ class LoginServiceAsyncStub(LoginServiceStub):
     LookUpName: _aio.UnaryUnaryMultiCallable[_login_pb2.LookUpNameRequest, _login_pb2.LookUpNameResponse]  # type: ignore[assignment]
     """Returns the account or alias of a name, and its spellings in another letter case or with a
     domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
-    certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+    certificate that is limited to domains must have `account_id` or `address` in its scope, and
+    all names outside the scope appear to be unused.
     """
     ListAliases: _aio.UnaryUnaryMultiCallable[_login_pb2.ListAliasesRequest, _login_pb2.ListAliasesResponse]  # type: ignore[assignment]
-    """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
-    BAD_PAGE_TOKEN.
+    """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
+    limited to domains gets only their aliases, and a page may be empty although more follow.
+    Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
     """
 
 class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -267,7 +271,8 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_login_pb2.LookUpNameResponse, _abc.Awaitable[_login_pb2.LookUpNameResponse]]:
         """Returns the account or alias of a name, and its spellings in another letter case or with a
         domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
-        certificate that is limited to certain accounts gets ACCOUNT_NOT_ALLOWED.
+        certificate that is limited to domains must have `account_id` or `address` in its scope, and
+        all names outside the scope appear to be unused.
         """
 
     @_abc_1.abstractmethod
@@ -276,8 +281,9 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _login_pb2.ListAliasesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.ListAliasesResponse, _abc.Awaitable[_login_pb2.ListAliasesResponse]]:
-        """Lists the aliases of one shard, ordered by the slots of their names. Errors: SHARD_NOT_FOUND,
-        BAD_PAGE_TOKEN.
+        """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
+        limited to domains gets only their aliases, and a page may be empty although more follow.
+        Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
         """
 
 def add_LoginServiceServicer_to_server(servicer: LoginServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -40,7 +40,7 @@ class MessageQuery(_message.Message):
     """
     @_builtins.property
     def filter(self) -> _search_pb2.MessageFilter:
-        """If absent, all messages match."""
+        """If absent, all messages match. For a search box, set `filter.search.text`."""
 
     @_builtins.property
     def sort(self) -> _containers.RepeatedCompositeFieldContainer[_search_pb2.SortKey]:
@@ -77,6 +77,7 @@ class QueryMessagesRequest(_message.Message):
     ANCHOR_OFFSET_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
+    INCLUDE_SNIPPETS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     position: _builtins.int
     """The position of the first row, counting from 0. A negative position counts from the end of the
@@ -92,6 +93,10 @@ class QueryMessagesRequest(_message.Message):
     """The number of rows: 50 if absent, and at most 1,000. With 0, only the total is returned."""
     view: _message_pb2.MessageView.ValueType
     """The view of each row's message. Unlike in other calls, the default is FULL."""
+    include_snippets: _builtins.bool
+    """Also returns the snippet of each row. A page then has at most 100 rows, and ends early if their
+    snippets take half of the deadline. Nodes before 0.7.0 return no snippets.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -107,10 +112,11 @@ class QueryMessagesRequest(_message.Message):
         anchor_offset: _builtins.int = ...,
         limit: _builtins.int | None = ...,
         view: _message_pb2.MessageView.ValueType = ...,
+        include_snippets: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "limit", b"limit", "query", b"query", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "account_id", b"account_id", "anchor", b"anchor", "anchor_offset", b"anchor_offset", "limit", b"limit", "position", b"position", "query", b"query", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "account_id", b"account_id", "anchor", b"anchor", "anchor_offset", b"anchor_offset", "include_snippets", b"include_snippets", "limit", b"limit", "position", b"position", "query", b"query", "read_options", b"read_options", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__limit: _TypeAlias = _typing.Literal["limit"]  # noqa: Y015
     _WhichOneofArgType__limit: _TypeAlias = _typing.Literal["_limit", b"_limit"]  # noqa: Y015
@@ -135,8 +141,8 @@ class QueryMessagesResponse(_message.Message):
     total: _builtins.int
     """The number of rows in the entire list."""
     limit: _builtins.int
-    """The limit that was applied. It is lower than requested only if that exceeds 1,000, or if the
-    rows would not fit in a response of 4 MiB.
+    """The limit that was applied. It is lower than requested only if that exceeds 1,000, if the
+    rows would not fit in a response of 4 MiB, or because of include_snippets.
     """
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
@@ -171,6 +177,7 @@ class QueryRow(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     THREAD_FIELD_NUMBER: _builtins.int
+    SNIPPET_FIELD_NUMBER: _builtins.int
     position: _builtins.int
     """The position in the list, counting from 0."""
     @_builtins.property
@@ -179,16 +186,21 @@ class QueryRow(_message.Message):
     def thread(self) -> Global___ThreadSummary:
         """Set with collapse_threads."""
 
+    @_builtins.property
+    def snippet(self) -> _search_pb2.SearchSnippet:
+        """Set with include_snippets: the highlighted places at which the message matches the filter."""
+
     def __init__(
         self,
         *,
         position: _builtins.int = ...,
         message: _message_pb2.Message | None = ...,
         thread: Global___ThreadSummary | None = ...,
+        snippet: _search_pb2.SearchSnippet | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "thread", b"thread"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "snippet", b"snippet", "thread", b"thread"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "position", b"position", "thread", b"thread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "position", b"position", "snippet", b"snippet", "thread", b"thread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -269,6 +281,7 @@ class ListQueryChangesRequest(_message.Message):
     SINCE_STATE_FIELD_NUMBER: _builtins.int
     MAX_CHANGES_FIELD_NUMBER: _builtins.int
     VIEW_FIELD_NUMBER: _builtins.int
+    INCLUDE_SNIPPETS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     since_state: _builtins.str
     """The state of an earlier response of QueryMessages or ListQueryChanges, from any replica."""
@@ -278,6 +291,10 @@ class ListQueryChangesRequest(_message.Message):
     """
     view: _message_pb2.MessageView.ValueType
     """See QueryMessagesRequest.view."""
+    include_snippets: _builtins.bool
+    """See QueryMessagesRequest.include_snippets. If the added rows exceed such a page, the call fails
+    with LIMIT_REACHED.
+    """
     @_builtins.property
     def read_options(self) -> _common_pb2.ReadOptions: ...
     @_builtins.property
@@ -293,10 +310,11 @@ class ListQueryChangesRequest(_message.Message):
         since_state: _builtins.str = ...,
         max_changes: _builtins.int = ...,
         view: _message_pb2.MessageView.ValueType = ...,
+        include_snippets: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["query", b"query", "read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "max_changes", b"max_changes", "query", b"query", "read_options", b"read_options", "since_state", b"since_state", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "include_snippets", b"include_snippets", "max_changes", b"max_changes", "query", b"query", "read_options", b"read_options", "since_state", b"since_state", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,39 +26,41 @@ from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import message_pb2 as mailraft_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/search.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/message.proto\"\xba\x06\n\rMessageFilter\x12)\n\x06\x61ll_of\x18\x01 \x01(\x0b\x32\x17.mailraft.v1.FilterListH\x00\x12)\n\x06\x61ny_of\x18\x02 \x01(\x0b\x32\x17.mailraft.v1.FilterListH\x00\x12*\n\x07none_of\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.FilterListH\x00\x12\x17\n\rin_mailbox_id\x18\x04 \x01(\tH\x00\x12\x30\n\rin_other_than\x18\x05 \x01(\x0b\x32\x17.mailraft.v1.MailboxIdsH\x00\x12\x15\n\x0bhas_keyword\x18\x06 \x01(\tH\x00\x12\x15\n\x0bnot_keyword\x18\x07 \x01(\tH\x00\x12\x11\n\x07\x64\x65leted\x18\x08 \x01(\x08H\x00\x12\x18\n\x0esize_min_bytes\x18\t \x01(\x04H\x00\x12\x1a\n\x10size_below_bytes\x18\n \x01(\x04H\x00\x12*\n\x08received\x18\x0b \x01(\x0b\x32\x16.mailraft.v1.TimeRangeH\x00\x12\'\n\x05saved\x18\x0c \x01(\x0b\x32\x16.mailraft.v1.TimeRangeH\x00\x12&\n\x04sent\x18\r \x01(\x0b\x32\x16.mailraft.v1.TimeRangeH\x00\x12*\n\x06header\x18\x0e \x01(\x0b\x32\x18.mailraft.v1.HeaderMatchH\x00\x12&\n\x04text\x18\x0f \x01(\x0b\x32\x16.mailraft.v1.TextMatchH\x00\x12\x18\n\x0ehas_attachment\x18\x10 \x01(\x08H\x00\x12\x13\n\tthread_id\x18\x11 \x01(\tH\x00\x12\x14\n\nmodseq_min\x18\x12 \x01(\x04H\x00\x12&\n\x07uid_set\x18\x13 \x01(\x0b\x32\x13.mailraft.v1.UidSetH\x00\x12&\n\x03ids\x18\x14 \x01(\x0b\x32\x17.mailraft.v1.MessageIdsH\x00\x12$\n\x1a\x61ll_in_thread_have_keyword\x18\x15 \x01(\tH\x00\x12%\n\x1bsome_in_thread_have_keyword\x18\x16 \x01(\tH\x00\x12%\n\x1bnone_in_thread_have_keyword\x18\x17 \x01(\tH\x00\x42\x0b\n\tcondition\"9\n\nFilterList\x12+\n\x07\x66ilters\x18\x01 \x03(\x0b\x32\x1a.mailraft.v1.MessageFilter\"\x19\n\nMailboxIds\x12\x0b\n\x03ids\x18\x01 \x03(\t\"Q\n\tTimeRange\x12\x14\n\x07\x66rom_ms\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x15\n\x08\x62\x65low_ms\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\n\n\x08_from_msB\x0b\n\t_below_ms\"*\n\x0bHeaderMatch\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\"A\n\tTextMatch\x12%\n\x05\x66ield\x18\x01 \x01(\x0e\x32\x16.mailraft.v1.TextField\x12\r\n\x05value\x18\x02 \x01(\t\"J\n\x07SortKey\x12+\n\x08property\x18\x01 \x01(\x0e\x32\x19.mailraft.v1.SortProperty\x12\x12\n\ndescending\x18\x02 \x01(\x08\"\xd5\x02\n\x15SearchMessagesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12*\n\x06\x66ilter\x18\x04 \x01(\x0b\x32\x1a.mailraft.v1.MessageFilter\x12\"\n\x04sort\x18\x05 \x03(\x0b\x32\x14.mailraft.v1.SortKey\x12\x11\n\tpage_size\x18\x06 \x01(\r\x12\x12\n\npage_token\x18\x07 \x01(\t\x12&\n\x04view\x18\x08 \x01(\x0e\x32\x18.mailraft.v1.MessageView\x12\x18\n\x10\x63ollapse_threads\x18\t \x01(\x08\x12\x11\n\tuids_only\x18\n \x01(\x08\x12\x18\n\x10include_snippets\x18\x0b \x01(\x08\"\xea\x01\n\x16SearchMessagesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12&\n\x08messages\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Message\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\x12\x19\n\x11\x65xamined_messages\x18\x05 \x01(\r\x12\x12\n\nuid_ranges\x18\x06 \x03(\r\x12,\n\x08snippets\x18\x07 \x03(\x0b\x32\x1a.mailraft.v1.SearchSnippet\"n\n\rSearchSnippet\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12%\n\x07subject\x18\x02 \x01(\x0b\x32\x14.mailraft.v1.Excerpt\x12\"\n\x04\x62ody\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Excerpt\"q\n\x07\x45xcerpt\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\'\n\x07matches\x18\x02 \x03(\x0b\x32\x16.mailraft.v1.TextRange\x12\x17\n\x0fhas_text_before\x18\x03 \x01(\x08\x12\x16\n\x0ehas_text_after\x18\x04 \x01(\x08\"\'\n\tTextRange\x12\r\n\x05start\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r*\xcd\x01\n\tTextField\x12\x1a\n\x16TEXT_FIELD_UNSPECIFIED\x10\x00\x12\x12\n\x0eTEXT_FIELD_ANY\x10\x01\x12\x13\n\x0fTEXT_FIELD_FROM\x10\x02\x12\x11\n\rTEXT_FIELD_TO\x10\x03\x12\x11\n\rTEXT_FIELD_CC\x10\x04\x12\x12\n\x0eTEXT_FIELD_BCC\x10\x05\x12\x16\n\x12TEXT_FIELD_SUBJECT\x10\x06\x12\x13\n\x0fTEXT_FIELD_BODY\x10\x07\x12\x14\n\x10TEXT_FIELD_WHOLE\x10\x08*\xe3\x01\n\x0cSortProperty\x12\x1d\n\x19SORT_PROPERTY_UNSPECIFIED\x10\x00\x12\x1f\n\x1bSORT_PROPERTY_RECEIVED_TIME\x10\x01\x12\x15\n\x11SORT_PROPERTY_UID\x10\x02\x12\x1b\n\x17SORT_PROPERTY_SENT_TIME\x10\x03\x12\x16\n\x12SORT_PROPERTY_SIZE\x10\x04\x12\x19\n\x15SORT_PROPERTY_SUBJECT\x10\x05\x12\x16\n\x12SORT_PROPERTY_FROM\x10\x06\x12\x14\n\x10SORT_PROPERTY_TO\x10\x07\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18mailraft/v1/search.proto\x12\x0bmailraft.v1\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/message.proto\"\xe7\x06\n\rMessageFilter\x12)\n\x06\x61ll_of\x18\x01 \x01(\x0b\x32\x17.mailraft.v1.FilterListH\x00\x12)\n\x06\x61ny_of\x18\x02 \x01(\x0b\x32\x17.mailraft.v1.FilterListH\x00\x12*\n\x07none_of\x18\x03 \x01(\x0b\x32\x17.mailraft.v1.FilterListH\x00\x12\x17\n\rin_mailbox_id\x18\x04 \x01(\tH\x00\x12\x30\n\rin_other_than\x18\x05 \x01(\x0b\x32\x17.mailraft.v1.MailboxIdsH\x00\x12\x15\n\x0bhas_keyword\x18\x06 \x01(\tH\x00\x12\x15\n\x0bnot_keyword\x18\x07 \x01(\tH\x00\x12\x11\n\x07\x64\x65leted\x18\x08 \x01(\x08H\x00\x12\x18\n\x0esize_min_bytes\x18\t \x01(\x04H\x00\x12\x1a\n\x10size_below_bytes\x18\n \x01(\x04H\x00\x12*\n\x08received\x18\x0b \x01(\x0b\x32\x16.mailraft.v1.TimeRangeH\x00\x12\'\n\x05saved\x18\x0c \x01(\x0b\x32\x16.mailraft.v1.TimeRangeH\x00\x12&\n\x04sent\x18\r \x01(\x0b\x32\x16.mailraft.v1.TimeRangeH\x00\x12*\n\x06header\x18\x0e \x01(\x0b\x32\x18.mailraft.v1.HeaderMatchH\x00\x12&\n\x04text\x18\x0f \x01(\x0b\x32\x16.mailraft.v1.TextMatchH\x00\x12\x18\n\x0ehas_attachment\x18\x10 \x01(\x08H\x00\x12\x13\n\tthread_id\x18\x11 \x01(\tH\x00\x12\x14\n\nmodseq_min\x18\x12 \x01(\x04H\x00\x12&\n\x07uid_set\x18\x13 \x01(\x0b\x32\x13.mailraft.v1.UidSetH\x00\x12&\n\x03ids\x18\x14 \x01(\x0b\x32\x17.mailraft.v1.MessageIdsH\x00\x12$\n\x1a\x61ll_in_thread_have_keyword\x18\x15 \x01(\tH\x00\x12%\n\x1bsome_in_thread_have_keyword\x18\x16 \x01(\tH\x00\x12%\n\x1bnone_in_thread_have_keyword\x18\x17 \x01(\tH\x00\x12+\n\x06search\x18\x18 \x01(\x0b\x32\x19.mailraft.v1.SearchStringH\x00\x42\x0b\n\tcondition\"/\n\x0cSearchString\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\x11\n\ttime_zone\x18\x02 \x01(\t\"9\n\nFilterList\x12+\n\x07\x66ilters\x18\x01 \x03(\x0b\x32\x1a.mailraft.v1.MessageFilter\"\x19\n\nMailboxIds\x12\x0b\n\x03ids\x18\x01 \x03(\t\"Q\n\tTimeRange\x12\x14\n\x07\x66rom_ms\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x15\n\x08\x62\x65low_ms\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\n\n\x08_from_msB\x0b\n\t_below_ms\"*\n\x0bHeaderMatch\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\"A\n\tTextMatch\x12%\n\x05\x66ield\x18\x01 \x01(\x0e\x32\x16.mailraft.v1.TextField\x12\r\n\x05value\x18\x02 \x01(\t\"J\n\x07SortKey\x12+\n\x08property\x18\x01 \x01(\x0e\x32\x19.mailraft.v1.SortProperty\x12\x12\n\ndescending\x18\x02 \x01(\x08\"\xd5\x02\n\x15SearchMessagesRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmailbox_id\x18\x03 \x01(\t\x12*\n\x06\x66ilter\x18\x04 \x01(\x0b\x32\x1a.mailraft.v1.MessageFilter\x12\"\n\x04sort\x18\x05 \x03(\x0b\x32\x14.mailraft.v1.SortKey\x12\x11\n\tpage_size\x18\x06 \x01(\r\x12\x12\n\npage_token\x18\x07 \x01(\t\x12&\n\x04view\x18\x08 \x01(\x0e\x32\x18.mailraft.v1.MessageView\x12\x18\n\x10\x63ollapse_threads\x18\t \x01(\x08\x12\x11\n\tuids_only\x18\n \x01(\x08\x12\x18\n\x10include_snippets\x18\x0b \x01(\x08\"\xea\x01\n\x16SearchMessagesResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12&\n\x08messages\x18\x03 \x03(\x0b\x32\x14.mailraft.v1.Message\x12\x17\n\x0fnext_page_token\x18\x04 \x01(\t\x12\x19\n\x11\x65xamined_messages\x18\x05 \x01(\r\x12\x12\n\nuid_ranges\x18\x06 \x03(\r\x12,\n\x08snippets\x18\x07 \x03(\x0b\x32\x1a.mailraft.v1.SearchSnippet\"n\n\rSearchSnippet\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12%\n\x07subject\x18\x02 \x01(\x0b\x32\x14.mailraft.v1.Excerpt\x12\"\n\x04\x62ody\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Excerpt\"q\n\x07\x45xcerpt\x12\x0c\n\x04text\x18\x01 \x01(\t\x12\'\n\x07matches\x18\x02 \x03(\x0b\x32\x16.mailraft.v1.TextRange\x12\x17\n\x0fhas_text_before\x18\x03 \x01(\x08\x12\x16\n\x0ehas_text_after\x18\x04 \x01(\x08\"\'\n\tTextRange\x12\r\n\x05start\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r*\xcd\x01\n\tTextField\x12\x1a\n\x16TEXT_FIELD_UNSPECIFIED\x10\x00\x12\x12\n\x0eTEXT_FIELD_ANY\x10\x01\x12\x13\n\x0fTEXT_FIELD_FROM\x10\x02\x12\x11\n\rTEXT_FIELD_TO\x10\x03\x12\x11\n\rTEXT_FIELD_CC\x10\x04\x12\x12\n\x0eTEXT_FIELD_BCC\x10\x05\x12\x16\n\x12TEXT_FIELD_SUBJECT\x10\x06\x12\x13\n\x0fTEXT_FIELD_BODY\x10\x07\x12\x14\n\x10TEXT_FIELD_WHOLE\x10\x08*\xe3\x01\n\x0cSortProperty\x12\x1d\n\x19SORT_PROPERTY_UNSPECIFIED\x10\x00\x12\x1f\n\x1bSORT_PROPERTY_RECEIVED_TIME\x10\x01\x12\x15\n\x11SORT_PROPERTY_UID\x10\x02\x12\x1b\n\x17SORT_PROPERTY_SENT_TIME\x10\x03\x12\x16\n\x12SORT_PROPERTY_SIZE\x10\x04\x12\x19\n\x15SORT_PROPERTY_SUBJECT\x10\x05\x12\x16\n\x12SORT_PROPERTY_FROM\x10\x06\x12\x14\n\x10SORT_PROPERTY_TO\x10\x07\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'mailraft.v1.search_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TEXTFIELD']._serialized_start=2129
-  _globals['_TEXTFIELD']._serialized_end=2334
-  _globals['_SORTPROPERTY']._serialized_start=2337
-  _globals['_SORTPROPERTY']._serialized_end=2564
+  _globals['_TEXTFIELD']._serialized_start=2223
+  _globals['_TEXTFIELD']._serialized_end=2428
+  _globals['_SORTPROPERTY']._serialized_start=2431
+  _globals['_SORTPROPERTY']._serialized_end=2658
   _globals['_MESSAGEFILTER']._serialized_start=95
-  _globals['_MESSAGEFILTER']._serialized_end=921
-  _globals['_FILTERLIST']._serialized_start=923
-  _globals['_FILTERLIST']._serialized_end=980
-  _globals['_MAILBOXIDS']._serialized_start=982
-  _globals['_MAILBOXIDS']._serialized_end=1007
-  _globals['_TIMERANGE']._serialized_start=1009
-  _globals['_TIMERANGE']._serialized_end=1090
-  _globals['_HEADERMATCH']._serialized_start=1092
-  _globals['_HEADERMATCH']._serialized_end=1134
-  _globals['_TEXTMATCH']._serialized_start=1136
-  _globals['_TEXTMATCH']._serialized_end=1201
-  _globals['_SORTKEY']._serialized_start=1203
-  _globals['_SORTKEY']._serialized_end=1277
-  _globals['_SEARCHMESSAGESREQUEST']._serialized_start=1280
-  _globals['_SEARCHMESSAGESREQUEST']._serialized_end=1621
-  _globals['_SEARCHMESSAGESRESPONSE']._serialized_start=1624
-  _globals['_SEARCHMESSAGESRESPONSE']._serialized_end=1858
-  _globals['_SEARCHSNIPPET']._serialized_start=1860
-  _globals['_SEARCHSNIPPET']._serialized_end=1970
-  _globals['_EXCERPT']._serialized_start=1972
-  _globals['_EXCERPT']._serialized_end=2085
-  _globals['_TEXTRANGE']._serialized_start=2087
-  _globals['_TEXTRANGE']._serialized_end=2126
+  _globals['_MESSAGEFILTER']._serialized_end=966
+  _globals['_SEARCHSTRING']._serialized_start=968
+  _globals['_SEARCHSTRING']._serialized_end=1015
+  _globals['_FILTERLIST']._serialized_start=1017
+  _globals['_FILTERLIST']._serialized_end=1074
+  _globals['_MAILBOXIDS']._serialized_start=1076
+  _globals['_MAILBOXIDS']._serialized_end=1101
+  _globals['_TIMERANGE']._serialized_start=1103
+  _globals['_TIMERANGE']._serialized_end=1184
+  _globals['_HEADERMATCH']._serialized_start=1186
+  _globals['_HEADERMATCH']._serialized_end=1228
+  _globals['_TEXTMATCH']._serialized_start=1230
+  _globals['_TEXTMATCH']._serialized_end=1295
+  _globals['_SORTKEY']._serialized_start=1297
+  _globals['_SORTKEY']._serialized_end=1371
+  _globals['_SEARCHMESSAGESREQUEST']._serialized_start=1374
+  _globals['_SEARCHMESSAGESREQUEST']._serialized_end=1715
+  _globals['_SEARCHMESSAGESRESPONSE']._serialized_start=1718
+  _globals['_SEARCHMESSAGESRESPONSE']._serialized_end=1952
+  _globals['_SEARCHSNIPPET']._serialized_start=1954
+  _globals['_SEARCHSNIPPET']._serialized_end=2064
+  _globals['_EXCERPT']._serialized_start=2066
+  _globals['_EXCERPT']._serialized_end=2179
+  _globals['_TEXTRANGE']._serialized_start=2181
+  _globals['_TEXTRANGE']._serialized_end=2220
 # @@protoc_insertion_point(module_scope)

@@ -141,6 +141,7 @@ class MessageFilter(_message.Message):
     ALL_IN_THREAD_HAVE_KEYWORD_FIELD_NUMBER: _builtins.int
     SOME_IN_THREAD_HAVE_KEYWORD_FIELD_NUMBER: _builtins.int
     NONE_IN_THREAD_HAVE_KEYWORD_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
     in_mailbox_id: _builtins.str
     """The message is in this mailbox."""
     has_keyword: _builtins.str
@@ -203,6 +204,12 @@ class MessageFilter(_message.Message):
     def ids(self) -> _common_pb2.MessageIds:
         """The message's ID is in this list."""
 
+    @_builtins.property
+    def search(self) -> Global___SearchString:
+        """The message matches what a user has typed into a search box. Not allowed in ListMessages.
+        Nodes before 0.7.0 fail with BAD_FIELD.
+        """
+
     def __init__(
         self,
         *,
@@ -229,16 +236,70 @@ class MessageFilter(_message.Message):
         all_in_thread_have_keyword: _builtins.str = ...,
         some_in_thread_have_keyword: _builtins.str = ...,
         none_in_thread_have_keyword: _builtins.str = ...,
+        search: Global___SearchString | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["all_in_thread_have_keyword", b"all_in_thread_have_keyword", "all_of", b"all_of", "any_of", b"any_of", "condition", b"condition", "deleted", b"deleted", "has_attachment", b"has_attachment", "has_keyword", b"has_keyword", "header", b"header", "ids", b"ids", "in_mailbox_id", b"in_mailbox_id", "in_other_than", b"in_other_than", "modseq_min", b"modseq_min", "none_in_thread_have_keyword", b"none_in_thread_have_keyword", "none_of", b"none_of", "not_keyword", b"not_keyword", "received", b"received", "saved", b"saved", "sent", b"sent", "size_below_bytes", b"size_below_bytes", "size_min_bytes", b"size_min_bytes", "some_in_thread_have_keyword", b"some_in_thread_have_keyword", "text", b"text", "thread_id", b"thread_id", "uid_set", b"uid_set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["all_in_thread_have_keyword", b"all_in_thread_have_keyword", "all_of", b"all_of", "any_of", b"any_of", "condition", b"condition", "deleted", b"deleted", "has_attachment", b"has_attachment", "has_keyword", b"has_keyword", "header", b"header", "ids", b"ids", "in_mailbox_id", b"in_mailbox_id", "in_other_than", b"in_other_than", "modseq_min", b"modseq_min", "none_in_thread_have_keyword", b"none_in_thread_have_keyword", "none_of", b"none_of", "not_keyword", b"not_keyword", "received", b"received", "saved", b"saved", "search", b"search", "sent", b"sent", "size_below_bytes", b"size_below_bytes", "size_min_bytes", b"size_min_bytes", "some_in_thread_have_keyword", b"some_in_thread_have_keyword", "text", b"text", "thread_id", b"thread_id", "uid_set", b"uid_set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_in_thread_have_keyword", b"all_in_thread_have_keyword", "all_of", b"all_of", "any_of", b"any_of", "condition", b"condition", "deleted", b"deleted", "has_attachment", b"has_attachment", "has_keyword", b"has_keyword", "header", b"header", "ids", b"ids", "in_mailbox_id", b"in_mailbox_id", "in_other_than", b"in_other_than", "modseq_min", b"modseq_min", "none_in_thread_have_keyword", b"none_in_thread_have_keyword", "none_of", b"none_of", "not_keyword", b"not_keyword", "received", b"received", "saved", b"saved", "sent", b"sent", "size_below_bytes", b"size_below_bytes", "size_min_bytes", b"size_min_bytes", "some_in_thread_have_keyword", b"some_in_thread_have_keyword", "text", b"text", "thread_id", b"thread_id", "uid_set", b"uid_set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_in_thread_have_keyword", b"all_in_thread_have_keyword", "all_of", b"all_of", "any_of", b"any_of", "condition", b"condition", "deleted", b"deleted", "has_attachment", b"has_attachment", "has_keyword", b"has_keyword", "header", b"header", "ids", b"ids", "in_mailbox_id", b"in_mailbox_id", "in_other_than", b"in_other_than", "modseq_min", b"modseq_min", "none_in_thread_have_keyword", b"none_in_thread_have_keyword", "none_of", b"none_of", "not_keyword", b"not_keyword", "received", b"received", "saved", b"saved", "search", b"search", "sent", b"sent", "size_below_bytes", b"size_below_bytes", "size_min_bytes", b"size_min_bytes", "some_in_thread_have_keyword", b"some_in_thread_have_keyword", "text", b"text", "thread_id", b"thread_id", "uid_set", b"uid_set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["all_of", "any_of", "none_of", "in_mailbox_id", "in_other_than", "has_keyword", "not_keyword", "deleted", "size_min_bytes", "size_below_bytes", "received", "saved", "sent", "header", "text", "has_attachment", "thread_id", "modseq_min", "uid_set", "ids", "all_in_thread_have_keyword", "some_in_thread_have_keyword", "none_in_thread_have_keyword"]  # noqa: Y015
+    _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["all_of", "any_of", "none_of", "in_mailbox_id", "in_other_than", "has_keyword", "not_keyword", "deleted", "size_min_bytes", "size_below_bytes", "received", "saved", "sent", "header", "text", "has_attachment", "thread_id", "modseq_min", "uid_set", "ids", "all_in_thread_have_keyword", "some_in_thread_have_keyword", "none_in_thread_have_keyword", "search"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_condition) -> _WhichOneofReturnType_condition | None: ...
 
 Global___MessageFilter: _TypeAlias = MessageFilter  # noqa: Y015
+
+@_typing.final
+class SearchString(_message.Message):
+    """A search in the syntax of Gmail and notmuch, such as `from:anna has:attachment printer monday`. A
+    message must match all terms, in any order. Text is compared as in TextMatch.
+
+      word, "a phrase"                     in From, To, Cc, Bcc, Subject or the body
+      from: to: cc: bcc: subject: body:    in that field; also subject:"a b" and from:(anna OR ben).
+                                           The address `me` stands for the account ID.
+      list: deliveredto: rfc822msgid:      in List-Id, Delivered-To or Message-ID (also id: and mid:)
+      filename:                            has an attachment, and matches as in TEXT_FIELD_WHOLE
+      in: folder:                          a role (inbox, sent, spam), a path (Work/2030) or anywhere
+      is:                                  read, unread, flagged, starred, answered, draft, forwarded,
+                                           important or deleted
+      has:attachment
+      keyword:                             a keyword; tag: and label: also match a mailbox or an is:
+      after: before: on: date:A..B         the day of receipt: 2030-12-24, 2030/12/24, today, 2030-12,
+                                           2030, or a Unix time. after: includes the day, and before:
+                                           excludes it.
+      newer_than: older_than:              3d, 2w, 6m or 1y before the beginning of today
+      larger: smaller:                     bytes, or with a unit of 1,024: 500k, 10M
+      -a, NOT a, a AND b, a OR b, (a b)    `a b OR c` means `a (b OR c)`, and `{a b}` means `a OR b`
+
+    Any other word with a colon, such as a URL, is text. Unbalanced quotes and parentheses are
+    tolerated. An invalid date, size, is: or has: fails with BAD_FIELD, whose message can be shown to
+    the user. A mailbox that does not exist, or that the principal may not read, matches nothing. The
+    Trash and Junk are searched too; exclude them with `-in:trash -in:spam`.
+
+    ListQueryChanges fails with STATE_TOO_OLD if a date is relative to today, or if the search names
+    a mailbox and the account's mailboxes have been changed.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """At most 2,048 bytes and 64 terms. An empty text matches all messages."""
+    time_zone: _builtins.str
+    """The IANA time zone in which days begin, such as Europe/Berlin. The default is UTC."""
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        time_zone: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["text", b"text", "time_zone", b"time_zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SearchString: _TypeAlias = SearchString  # noqa: Y015
 
 @_typing.final
 class FilterList(_message.Message):
