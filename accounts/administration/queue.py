@@ -8,12 +8,13 @@ from typing import Final, NamedTuple
 from mailraft.accounts.administration.context import AdminContext, is_storable
 from mailraft.accounts.administration.errors import StateConflictError
 from mailraft.accounts.queue import admin
-from mailraft.accounts.queue.entries import SMTP_KIND, EntryRef, QueueEntry
+from mailraft.accounts.queue.entries import SMTP_KIND, SUBMISSION_KINDS, EntryRef, QueueEntry
 from mailraft.client import Consistency, errors
 from mailraft.v1.document_pb2 import DueDocument
 
 LISTED_MAX: Final = 200
 SCANNED_MAX: Final = 10_000
+_KINDS: Final = (SMTP_KIND, *SUBMISSION_KINDS)
 _ID_MAX_BYTES: Final = 255
 _BUSY: Final = "a gateway is sending this message or has just done so"
 
@@ -45,7 +46,7 @@ async def list_queue(context: AdminContext) -> QueueListing:
     """Return the outgoing messages of the caller's accounts, up to a limit."""
     mails: list[QueuedMail] = []
     scanned, is_complete = 0, True
-    async with aclosing(admin.list_entries(context.client, [SMTP_KIND])) as listing:
+    async with aclosing(admin.list_entries(context.client, _KINDS)) as listing:
         async for each in listing:
             scanned += 1
             if scanned > SCANNED_MAX or len(mails) == LISTED_MAX:
@@ -58,7 +59,10 @@ async def list_queue(context: AdminContext) -> QueueListing:
 
 async def flush_mail(context: AdminContext, account_id: str, entry_id: str) -> None:
     """Make a deferred message due now."""
-    if not await admin.flush_entry(context.client, await _find(context, account_id, entry_id)):
+    listed = await _find(context, account_id, entry_id)
+    if listed.is_scheduled:
+        raise StateConflictError("the sender has scheduled this message for a later time")
+    if not await admin.flush_entry(context.client, listed):
         raise StateConflictError(_BUSY)
 
 
@@ -78,8 +82,9 @@ async def _find(context: AdminContext, account_id: str, entry_id: str) -> admin.
     ref = EntryRef(account.account_id, account.incarnation, SMTP_KIND, entry_id)
     # With a slash, the id would name a chunk of the message.
     if is_storable(entry_id, _ID_MAX_BYTES) and entry_id.isprintable() and "/" not in entry_id:
+        names = [ref._replace(kind=kind).name for kind in _KINDS]
         found = await context.bind_client(account).get_documents(
-            ref.account_id, [ref.name], consistency=Consistency.LINEARIZABLE
+            ref.account_id, names, consistency=Consistency.LINEARIZABLE
         )
         for each in found.values():
             return admin.ListedEntry.from_due_document(

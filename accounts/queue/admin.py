@@ -9,13 +9,16 @@ from typing import Final
 
 from mailraft.accounts.queue.entries import (
     PREFIX,
+    SUBMISSION_KINDS,
     EntryRef,
     QueueEntry,
+    get_send_time_ms,
     holds_only_copy,
     is_claimed,
     list_shards,
     now_ms,
 )
+from mailraft.accounts.submissions.records import build_deletion_mark
 from mailraft.client import AsyncClient, Consistency, DeleteDocument, UpdateDocument, errors
 from mailraft.v1 import document_pb2
 
@@ -43,12 +46,19 @@ class ListedEntry:
 
     @property
     def state(self) -> str:
-        """The word "active", "malformed", "deferred" or "waiting"."""
+        """The word "active", "malformed", "scheduled", "deferred" or "waiting"."""
         if self.is_active:
             return "active"
         if self.entry is None:
             return "malformed"
+        if self.is_scheduled:
+            return "scheduled"
         return "deferred" if self.entry.attempts else "waiting"
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether the entry is a submission whose sender has chosen a later time."""
+        return self.entry is not None and get_send_time_ms(self.entry) > now_ms()
 
     @property
     def recipients(self) -> list[str]:
@@ -103,7 +113,9 @@ async def _iterate_shards(client: AsyncClient, account_id: str) -> AsyncGenerato
 
 
 async def flush_entry(client: AsyncClient, listed: ListedEntry) -> bool:
-    """Make an entry due now. Return False if a gateway is processing it or has changed it."""
+    """Make an entry due now. Return False if it is scheduled, claimed or has been changed."""
+    if listed.is_scheduled:
+        return False
     if listed.is_active:
         return False  # Ending its claim would make a second gateway process it.
     if listed.due_ms <= now_ms():
@@ -121,7 +133,16 @@ async def delete_entry(client: AsyncClient, listed: ListedEntry) -> bool:
     chunks = client.list_documents(
         ref.account_id, f"{ref.name}/", consistency=Consistency.LINEARIZABLE
     )
-    changes = [DeleteDocument(chunk.name) async for chunk in chunks]
+    changes: list[UpdateDocument | DeleteDocument] = [
+        DeleteDocument(chunk.name) async for chunk in chunks
+    ]
+    if ref.kind in SUBMISSION_KINDS:
+        mark = build_deletion_mark(ref.entry_id)
+        found = client.list_documents(
+            ref.account_id, mark.name, consistency=Consistency.LINEARIZABLE
+        )
+        if mark.name in [each.name async for each in found]:
+            changes.append(mark)
     changes.append(DeleteDocument(ref.name, if_etag=listed.etag))
     return await _write_unless_changed(client, ref, changes)
 

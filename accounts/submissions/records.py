@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
 from mailraft.accounts.queue.entries import now_ms
-from mailraft.client import AsyncClient, Consistency, PutDocument, errors
+from mailraft.client import AsyncClient, Consistency, PutDocument, UpdateDocument, errors
 from mailraft.v1 import document_pb2
 from mailraft.wire.submissions import PREFIX
 
@@ -55,6 +55,8 @@ class RecipientRecord:
     status_code: str = ""
     detail: str = ""
     time_ms: int = 0
+    # A delivery report can overtake the relay's reply. Its state then takes the place of RELAYED.
+    reported_state: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,8 +96,7 @@ class SubmissionRecord:
     ) -> SubmissionRecord:
         """Return a record in which some recipients have a new status."""
         changed = frozenset(addresses)
-        status_code = status_code[:_STATUS_CODE_MAX_CHARS]
-        status = RecipientRecord("", state, status_code, _shorten(detail), now_ms())
+        status = build_status("", state, status_code, detail)
         recipients = tuple(
             replace(status, address=each.address) if each.address in changed else each
             for each in self.recipients
@@ -105,6 +106,14 @@ class SubmissionRecord:
     def finish(self, state: RecipientState, detail: str = "") -> SubmissionRecord:
         """Return a record in which all pending recipients have a final status."""
         return self.with_status(self.list_pending(), state, detail=detail)
+
+
+def build_status(
+    address: str, state: RecipientState, status_code: str, detail: str
+) -> RecipientRecord:
+    """Return the status that a recipient has from now on, with texts of bounded length."""
+    status_code = status_code[:_STATUS_CODE_MAX_CHARS]
+    return RecipientRecord(address, state, status_code, _shorten(detail), now_ms())
 
 
 def derive_submission_id(request_id: bytes) -> str:
@@ -144,6 +153,15 @@ def build_put(record: SubmissionRecord) -> PutDocument:
     )
 
 
+def build_deletion_mark(submission_id: str) -> UpdateDocument:
+    """Return the change that cancels the pending recipients when their queue entry is deleted.
+
+    The web process may neither read nor replace a record. The mark is therefore an expiry time,
+    which a pending record has in no other case.
+    """
+    return UpdateDocument(RECORDS_PREFIX + submission_id, expire_time_ms=now_ms() + LIFETIME_MS)
+
+
 def build_index_put(record: SubmissionRecord) -> PutDocument:
     """Return the change that lets `find_by_message_id` find a new record."""
     return PutDocument(
@@ -159,9 +177,12 @@ def decode_record(document: document_pb2.Document) -> SubmissionRecord:
         members = _select_known(SubmissionRecord, json.loads(document.content))
         members["recipients"] = tuple(map(_decode_recipient, members["recipients"]))
         members["authors"] = tuple(members["authors"])
-        return SubmissionRecord(**members, etag=document.etag)
+        record = SubmissionRecord(**members, etag=document.etag)
     except (KeyError, TypeError, ValueError) as error:
         raise errors.InternalError(f"the document {document.name} is damaged: {error}") from None
+    if record.is_pending and document.expire_time_ms:
+        return _apply_deletion_mark(record, document.expire_time_ms - LIFETIME_MS)
+    return record
 
 
 async def read_record(
@@ -184,6 +205,16 @@ async def find_by_message_id(
     if name not in found:
         return None
     return await read_record(client, account_id, found[name].content.decode(errors="replace"))
+
+
+def _apply_deletion_mark(record: SubmissionRecord, time_ms: int) -> SubmissionRecord:
+    detail = "an operator has deleted the mail from the queue"
+    status = RecipientRecord("", RecipientState.CANCELLED, "", detail, time_ms)
+    recipients = tuple(
+        replace(status, address=each.address) if each.state.is_pending else each
+        for each in record.recipients
+    )
+    return replace(record, recipients=recipients)
 
 
 def _compute_expiry_ms(record: SubmissionRecord, time_ms: int) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from mailraft.mime.delivery_reports import unescape_utf8_address
 from mailraft.wire.addresses import has_control_characters
 
 # A quoted local part may contain angle brackets (RFC 5321 section 4.1.2).
@@ -13,7 +14,6 @@ _PATH = re.compile(r'<((?:"(?:[^"\\]|\\.)*+"|[^<>"])*+)>', re.DOTALL)
 _MALFORMED_PATH = re.compile(r"<(.*?)>(?= |\Z)", re.DOTALL)
 _SOURCE_ROUTE = re.compile(r"\A@[^:]*:")  # Source routes are ignored (RFC 5321 appendix C).
 _XTEXT_ESCAPE = re.compile(rb"\+([0-9A-Fa-f]{2})")  # RFC 3461 section 4
-_UNICODE_ESCAPE = re.compile(r"\\x\{(10[0-9A-Fa-f]{4}|[0-9A-Fa-f]{2,5})\}")  # RFC 6533 section 3
 _ENVELOPE_ID = re.compile(r"[ -~]{1,100}")
 _ORIGINAL_RECIPIENT_MAX_CHARS = 500
 
@@ -63,7 +63,7 @@ def _decode_xtext(text: str) -> str:
 def _parse_original_recipient(value: str) -> str:
     address_type, _, address = _decode_xtext(value).partition(";")
     if address_type.lower() == "utf-8":
-        address = _UNICODE_ESCAPE.sub(lambda match: chr(int(match[1], 16)), address)
+        address = unescape_utf8_address(address)
     elif address_type.lower() != "rfc822":
         return ""
     if len(address) > _ORIGINAL_RECIPIENT_MAX_CHARS or has_control_characters(address):

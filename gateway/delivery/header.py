@@ -30,6 +30,10 @@ class ReceivedHeader:
         self._received = self._find_field(b"\nreceived:")
         self.message_id = self._find_field(b"\nmessage-id:").decode(errors="replace")
 
+    def may_be_report(self) -> bool:
+        """Return whether the message has to be parsed to rule out a delivery report."""
+        return b"multipart/report" in self._folded
+
     def find_queue_id(self) -> str:
         """Return the MTA's queue id from the topmost Received field, or "" if it has none."""
         # The sending client chooses the text before the BY clause (RFC 5321 section 4.4).

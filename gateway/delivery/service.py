@@ -19,6 +19,7 @@ from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.gateway.common.quota_grace import NO_GRACE, QuotaGrace
 from mailraft.gateway.common.spool import SpoolBudget, SpoolExtent
 from mailraft.gateway.common.trace_fields import format_trace_fields
+from mailraft.gateway.delivery.bounces import BounceMatcher
 from mailraft.gateway.delivery.call_groups import CallGroups
 from mailraft.gateway.delivery.envelope import EnvelopePath
 from mailraft.gateway.delivery.forwarding import Forwarder
@@ -113,6 +114,7 @@ class LocalDelivery:
         self._forwarder = Forwarder(client, addresses, outbox)
         self._notifier = notifier
         self._metrics = metrics or GatewayMetrics()
+        self._bounces = BounceMatcher(client, addresses, self._metrics)
         self._quota_warnings = quota_warnings
         self._mail_log = mail_log or MailLog()
 
@@ -164,6 +166,10 @@ class LocalDelivery:
             local.update(each.destinations)
             originals.update(dict.fromkeys(each.destinations, each.path.original_recipient))
         shared = {target for each in recipients if each.is_list for target in each.destinations}
+        # The status changes first, so that it is current when a service learns of the report.
+        report_failure = (
+            await self._apply_report(data, recipients) if header.may_be_report() else ""
+        )
         results = await self._deliverer.deliver(messages, local, shared, originals)
         outcomes = []
         pacer = Pacer()
@@ -175,6 +181,8 @@ class LocalDelivery:
             for target in each.destinations:
                 self._record(logged, outcome, target, results[target], is_list=each.is_list)
                 await pacer.checkpoint()
+            if report_failure:
+                outcome.record_failure(report_failure)
             for forward in each.forwards:
                 await self._forward(logged, outcome, messages[""], forward)
             if each.path.notify_success and outcome.reply == DELIVERED:
@@ -185,6 +193,16 @@ class LocalDelivery:
             delivered = [local[each] for each in local if isinstance(results[each], Disposition)]
             await self._quota_warnings.check(delivered, size_bytes)
         return outcomes
+
+    async def _apply_report(
+        self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient]
+    ) -> str:
+        """Update the submission that a report concerns. Return a reply if that must be retried."""
+        try:
+            await self._bounces.apply(data, recipients)
+        except errors.MailraftError as error:
+            return error_to_reply(error)
+        return ""
 
     def _record(
         self,

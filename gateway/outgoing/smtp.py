@@ -232,13 +232,17 @@ class SmtpRelay:
 
 
 class SmtpSession:
-    """A session with the relay. The methods return a refusal, unless it applies to all mail."""
+    """A session for one transaction. Its methods return a refusal unless it concerns all mail."""
 
     def __init__(self, connection: aiosmtplib.SMTP) -> None:
         self._connection = connection
         self._step = ""
         self._uses_dsn = False
         self._is_in_data = False
+
+    def supports(self, extension: str) -> bool:
+        """Return whether the relay offers an extension."""
+        return self._connection.supports_extension(extension)
 
     async def begin(
         self,
@@ -253,25 +257,22 @@ class SmtpSession:
 
         With `envelope_id`, delivery reports identify the message and its recipients (RFC 3461).
         """
-        supports = self._connection.supports_extension
-        parameters = [b"SIZE=%d" % size_bytes] if supports("size") else []
+        parameters = [b"SIZE=%d" % size_bytes] if self.supports("size") else []
         for is_needed, extension, parameter in (
             (is_8bit, "8BITMIME", b"BODY=8BITMIME"),
             (needs_smtputf8, "SMTPUTF8", b"SMTPUTF8"),
         ):
             if not is_needed:
                 continue
-            if not supports(extension):
+            if not self.supports(extension):
                 raise PermanentError(
                     f"the message needs {extension}, which the relay does not offer"
                 )
             parameters.append(parameter)
-        self._uses_dsn = bool(envelope_id) and supports("dsn")
+        self._uses_dsn = bool(envelope_id) and self.supports("dsn")
         if self._uses_dsn:
             parameters.append(b"RET=HDRS")
             parameters.append(b"ENVID=" + _encode_xtext(envelope_id))
-        if self._step:
-            await self._execute(b"RSET")  # The previous transaction may have ended before its data.
         # SMTP.mail and SMTP.rcpt would parse the addresses again, and can alter a quoted local
         # part.
         return await self._execute(b"MAIL", b"FROM:<%b>" % sender.encode(), *parameters)

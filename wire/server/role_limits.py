@@ -9,13 +9,14 @@ from __future__ import annotations
 from typing import Any, Final
 
 from mailraft.v1 import document_pb2, mailbox_pb2
-from mailraft.wire import errors, limits
+from mailraft.wire import errors, limits, submissions
 from mailraft.wire.name_search import WEB_ACCOUNT
 
 _WEB_PREFIX: Final = "web/"
 _DOMAINS_PREFIX: Final = "domains/"
 _GATEWAY_SETTINGS: Final = f"{_DOMAINS_PREFIX}gateway-settings"
 _QUEUE_PREFIX: Final = "queue/"
+_SUBMISSION_RECORDS: Final = f"{submissions.PREFIX}records/"
 _WEB_WRITABLE: Final = (_WEB_PREFIX, "shares/", "sieve/out-of-office/")
 _WEB_READABLE: Final = (*_WEB_WRITABLE, "former-names/", "sieve/scripts/")
 _ACTIVE_SCRIPT: Final = "sieve/active"
@@ -107,6 +108,9 @@ def _is_readable(name: str) -> bool:
 def _is_writable(change: document_pb2.DocumentChange) -> bool:
     if change.name == _ACTIVE_SCRIPT:
         return change.HasField("delete")  # This deactivates a script, whereas a put activates one.
+    if change.name.startswith(_SUBMISSION_RECORDS):
+        # An expiry time marks a submission whose entry was deleted from the queue.
+        return bool(change.update.expire_time_ms) and not change.update.due_time_ms
     if not change.name.startswith(_QUEUE_PREFIX):
         return change.name.startswith(_WEB_WRITABLE)
     # A put could give a message another recipient, and a due time would get a chunk listed.

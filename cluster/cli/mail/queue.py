@@ -21,7 +21,8 @@ app = typer.Typer(
     help="List, flush and delete queued outgoing mail.", no_args_is_help=True, rich_markup_mode=None
 )
 
-KINDS: Final = ("smtp", "learn", "move")
+KINDS: Final = ("smtp", "submit", "submit-local", "learn", "move")
+_RECIPIENTS_SHOWN_MAX: Final = 5
 _COLUMNS: Final = {
     "ID": "id",
     "ACCOUNT": "account",
@@ -46,7 +47,7 @@ AccountOption = Annotated[
 @app.command("list")
 @client_command
 async def list_queue(session: CommandSession, account: AccountOption = "") -> None:
-    """List the queued redirects, automatic replies and spam learning tasks.
+    """List the queued submissions, redirects, automatic replies and spam learning tasks.
 
     Example: mailraft queue list --account alice
     """
@@ -67,13 +68,21 @@ async def flush_queue(
 ) -> None:
     """Make deferred entries due now. Without an ID, this applies to all entries.
 
-    The gateways find them at their next poll, within about 20 seconds.
+    The gateways find them at their next poll, within about 20 seconds. Scheduled mail keeps its
+    time.
 
     Example: mailraft queue flush
     """
     from mailraft.accounts.queue import admin
 
     selected = await _select(session, ids, account)
+    scheduled = [each.ref.entry_id for each in selected if each.is_scheduled]
+    if ids and scheduled:
+        raise SettingsError(
+            f"nothing was flushed, because {scheduled[0]} is scheduled for a later time",
+            "its sender can cancel the submission and send it again",
+        )
+    selected = [each for each in selected if not each.is_scheduled]
     await _apply(session, "flushed", admin.flush_entry, selected, dry=dry_run)
 
 
@@ -140,6 +149,9 @@ async def _apply(
 
 
 def _format_cell(key: str, value: Any) -> object:
+    if key == "recipient" and (others := value.split(" ")[_RECIPIENTS_SHOWN_MAX:]):
+        shown = value.split(" ")[:_RECIPIENTS_SHOWN_MAX]
+        return f"{' '.join(shown)} and {len(others)} more"
     if not key.endswith("_time_ms"):
         return value
     return f"{datetime.fromtimestamp(value / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if value else ""

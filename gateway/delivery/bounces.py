@@ -1,0 +1,194 @@
+"""Applies returning delivery reports to the status of submissions.
+
+Anybody can send a report. It therefore has to name a submission and one of its recipients, and has
+to arrive where the bounces of that submission go. It never keeps queued mail from being sent, and
+never changes a final status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.conflicts import retry_on_conflict
+from mailraft.accounts.queue.entries import SUBMIT_KIND, EntryRef, is_claimed
+from mailraft.accounts.retry import write_once
+from mailraft.accounts.shares.senders import list_delegated_senders
+from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
+from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.spool import SpooledMessage, SpoolExtent
+from mailraft.gateway.delivery.recipients import ResolvedRecipient
+from mailraft.mime.delivery_reports import (
+    ReportedRecipient,
+    StatusNotification,
+    parse_status_notification,
+)
+from mailraft.wire.addresses import fold
+
+log = logging.getLogger(__name__)
+
+REPORT_MAX_BYTES: Final = 1024 * 1024  # The rest of a longer report is the returned message.
+ACCOUNTS_MAX: Final = 1_024
+ADDRESSES_MAX: Final = 64  # A report has one recipient, but the MTA may have expanded an alias.
+_CONCURRENT_READS: Final = 16
+_STATES: Final = {
+    "failed": RecipientState.FAILED,
+    "delayed": RecipientState.RELAYED,
+    "delivered": RecipientState.DELIVERED,
+}
+# A retry of the delivery would meet these errors again.
+_PERMANENT_ERRORS: Final = (
+    errors.InternalError,
+    errors.InvalidArgumentError,
+    errors.LimitReachedError,
+    errors.NotFoundError,
+    errors.PermissionDeniedError,
+)
+
+
+class BounceMatcher:
+    """Finds the submission that a report concerns, and updates its recipients."""
+
+    def __init__(
+        self, client: AsyncClient, addresses: AddressResolver, metrics: GatewayMetrics
+    ) -> None:
+        self._client = client
+        self._addresses = addresses
+        self._metrics = metrics
+
+    async def apply(self, data: SpoolExtent, recipients: Sequence[ResolvedRecipient]) -> None:
+        """Process a message that may be a report. Raises MailraftError if it must be retried."""
+        beginning = SpooledMessage([data]).read(0, REPORT_MAX_BYTES)
+        report = await asyncio.to_thread(parse_status_notification, beginning)
+        if report is None:
+            return
+        if not records.is_submission_id(report.envelope_id.lower()) and not report.message_id:
+            return
+        try:
+            await self._apply_report(report, [each for each in recipients if not each.refusal])
+        except _PERMANENT_ERRORS as error:
+            log.warning("a delivery report was not matched with its submission: %s", error)
+
+    async def _apply_report(
+        self, report: StatusNotification, recipients: Sequence[ResolvedRecipient]
+    ) -> None:
+        receivers = {target.account_id for each in recipients for target in each.destinations}
+        if await self._search(report, receivers, receivers):
+            return
+        # The record of mail that a user has sent as a team can be in the user's own account.
+        list_delegates = partial(list_delegated_senders, self._client)
+        addresses = {each.path.address for each in recipients}
+        addresses.update(each.path.original_recipient for each in recipients)
+        senders: set[str] = set()
+        for address in sorted(addresses - {""})[:ADDRESSES_MAX]:
+            senders.update(await self._addresses.find_senders(address, list_delegates))
+        await self._search(report, senders - receivers, receivers)
+
+    async def _search(
+        self, report: StatusNotification, account_ids: Collection[str], receivers: set[str]
+    ) -> bool:
+        """Apply a report in some accounts, and return whether one of them has the submission."""
+        ordered = sorted(account_ids)[:ACCOUNTS_MAX]
+        failure = None
+        for start in range(0, len(ordered), _CONCURRENT_READS):
+            batch = ordered[start : start + _CONCURRENT_READS]
+            attempts = [self._apply_in_account(report, each, receivers) for each in batch]
+            for result in await asyncio.gather(*attempts, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    failure = result
+                elif result:
+                    return True
+        if failure is not None:
+            raise failure
+        return False
+
+    async def _apply_in_account(
+        self, report: StatusNotification, account_id: str, receivers: set[str]
+    ) -> bool:
+        record = await self._find_record(report, account_id)
+        if record is None:
+            return False
+        if account_id not in receivers:
+            route = await self._addresses.find_route(record.sender)
+            if receivers.isdisjoint(route.account_ids):
+                return False
+        # The record is read again afterwards, because an attempt stores it before its claim ends.
+        is_sending = record.is_pending and await self._is_sending(account_id, record)
+        update = partial(self._update, report, account_id, record.submission_id, is_sending)
+        await retry_on_conflict("the submission", update)
+        return True
+
+    async def _find_record(
+        self, report: StatusNotification, account_id: str
+    ) -> SubmissionRecord | None:
+        envelope_id = report.envelope_id.lower()
+        try:
+            if records.is_submission_id(envelope_id):
+                return await records.read_record(self._client, account_id, envelope_id)
+            return await records.find_by_message_id(self._client, account_id, report.message_id)
+        except (errors.AccountNotFoundError, errors.AccountNotAllowedError):
+            return None
+
+    async def _is_sending(self, account_id: str, record: SubmissionRecord) -> bool:
+        name = EntryRef(account_id, "", SUBMIT_KIND, record.submission_id).name
+        found = await self._client.get_documents(account_id, [name], consistency=Consistency.LEASE)
+        return name in found and is_claimed(found[name], 0)  # An expired claim counts as well.
+
+    async def _update(
+        self, report: StatusNotification, account_id: str, submission_id: str, is_sending: bool
+    ) -> None:
+        record = await records.read_record(self._client, account_id, submission_id)
+        if record is None:
+            return
+        reported = _match_recipients(report, record)
+        recipients = []
+        outcomes: Counter[str] = Counter()
+        for old in record.recipients:
+            result = reported.get(fold(old.address))
+            new = _apply_result(old, result, is_sending=is_sending) if result else old
+            if result and replace(new, time_ms=old.time_ms) != old:
+                outcomes[result.action] += 1
+            recipients.append(new)
+        if not outcomes:
+            return
+        change = records.build_put(replace(record, recipients=tuple(recipients)))
+        await write_once(self._client.write_documents, account_id, [change])
+        for outcome, count in outcomes.items():
+            self._metrics.submission_recipients.labels(outcome).inc(count)
+            log.info("%s: kind=report, recipients=%d, status=%s", submission_id, count, outcome)
+
+
+def _match_recipients(
+    report: StatusNotification, record: SubmissionRecord
+) -> Mapping[str, ReportedRecipient]:
+    """Return the results in a report by the folded address to which the mail was submitted."""
+    submitted = {fold(each.address) for each in record.recipients}
+    matched: dict[str, ReportedRecipient] = {}
+    for result in report.recipients:
+        address = fold(result.original_address)
+        if address not in submitted:
+            address = fold(result.final_address)
+        # If an alias has several results, the sender needs to know of the failure.
+        if result.action == "failed" or (result.action in _STATES and address not in matched):
+            matched[address] = result
+    return matched
+
+
+def _apply_result(
+    old: RecipientRecord, result: ReportedRecipient, *, is_sending: bool
+) -> RecipientRecord:
+    detail = result.diagnostic or f"a delivery report has the action {result.action}"
+    new = records.build_status(old.address, _STATES[result.action], result.status_code, detail)
+    if old.state in (RecipientState.RELAYED, RecipientState.UNKNOWN):
+        return new
+    if old.state.is_pending and is_sending and old.reported_state in ("", RecipientState.RELAYED):
+        return replace(new, state=old.state, reported_state=new.state)
+    return old
