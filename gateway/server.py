@@ -327,9 +327,7 @@ class Gateway:
             failure = f"the domains cannot be read: {self._domains.failure}"
         if self._grpc is None:
             return {"cluster": failure}
-        grpc_failure = self._grpc.find_failure()
-        if not grpc_failure and not self._session_control.is_registered:
-            grpc_failure = "the listener has not registered with the cluster"
+        grpc_failure = self._grpc.find_failure(is_registered=self._session_control.is_registered)
         return {"cluster": failure, "grpc": grpc_failure}
 
     def _record_login(self, attempt: LoginAttempt) -> None:

@@ -37,6 +37,14 @@ class SessionCalls(ClientBase):
         )
         return response
 
+    async def list_gateway_listeners(
+        self, relay: Relay, *, deadline_s: float | None = None
+    ) -> list[str]:
+        """Return the addresses of the gateways' gRPC listeners that a relay knows."""
+        request = relay.address(session_pb2.ListGatewayListenersRequest())
+        response = await self._send(request, deadline_s or self._settings.deadline_s)
+        return list(response.addresses)
+
     async def get_delivery_capabilities(
         self, relay: Relay, *, deadline_s: float | None = None
     ) -> cluster_pb2.GetDeliveryCapabilitiesResponse:

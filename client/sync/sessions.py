@@ -40,6 +40,12 @@ class SessionCalls(ClientBase):
         )
         return response
 
+    def list_gateway_listeners(self, relay: Relay, *, deadline_s: float | None = None) -> list[str]:
+        """Return the addresses of the gateways' gRPC listeners that a relay knows."""
+        request = relay.address(session_pb2.ListGatewayListenersRequest())
+        response = self._send(request, deadline_s or self._settings.deadline_s)
+        return list(response.addresses)
+
     def get_delivery_capabilities(
         self, relay: Relay, *, deadline_s: float | None = None
     ) -> cluster_pb2.GetDeliveryCapabilitiesResponse:

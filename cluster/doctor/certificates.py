@@ -11,7 +11,9 @@ from urllib.parse import urlsplit
 
 from mailraft.cluster.doctor.findings import Finding
 from mailraft.cluster.doctor.host import DiagnosedHost
+from mailraft.cluster.errors import ClusterError
 from mailraft.cluster.ops.certs.authority import RENEW_DAYS
+from mailraft.cluster.process.compose import load_grpc_credentials
 from mailraft.cluster.process.preflight import list_mail_certificates
 from mailraft.cluster.process.preflight.certificates import MAIL_RENEWAL_HINT
 from mailraft.cluster.process.process_metrics import read_expiry_times_s
@@ -38,6 +40,11 @@ def check_certificates(host: DiagnosedHost) -> Iterator[Finding]:
     for process in host.processes:
         if isinstance(credentials := process.load_credentials(), Credentials):
             findings += _check_cluster_certificate(credentials)
+    for gateway in host.select(GatewaySettings):
+        if gateway.settings.grpc_address:
+            with suppress(ClusterError, OSError):
+                if isinstance(credentials := load_grpc_credentials(gateway.settings), Credentials):
+                    findings += _check_cluster_certificate(credentials)
     for settings in [
         each.settings
         for each in host.processes

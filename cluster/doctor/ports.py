@@ -88,7 +88,8 @@ def _find_conflicts(host: DiagnosedHost) -> Iterator[Finding]:
 
 def _can_share(process: Process[ProcessSettings], name: str) -> bool:
     is_tcp = not getattr(process.settings, name).startswith("/")
-    return is_tcp and name != "metrics_address" and getattr(process.settings, "reuse_port", False)
+    is_for_mail = name not in ("metrics_address", "grpc_address")
+    return is_tcp and is_for_mail and getattr(process.settings, "reuse_port", False)
 
 
 def _accepts_connections(path: str) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from mailraft.cluster.doctor.findings import Finding
+from mailraft.cluster.doctor.grpc_listeners import check_grpc_listeners
 from mailraft.cluster.doctor.host import DiagnosedHost, Process
 from mailraft.cluster.doctor.ports import connect
 from mailraft.cluster.errors import SettingsError
@@ -23,6 +24,8 @@ def check_services(host: DiagnosedHost) -> Iterator[Finding]:
         yield from asyncio.run(_check_login_backends(gateway))
         if gateway.settings.smtp_relay:
             yield _check_relay(gateway)
+        if gateway.settings.grpc_address:
+            yield from asyncio.run(check_grpc_listeners(gateway))
         if url := gateway.settings.rspamd_url:
             yield _check_server(gateway, "rspamd_url", _get_address(url), "spam lessons wait")
     for web in host.select(WebSettings):

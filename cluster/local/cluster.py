@@ -39,6 +39,7 @@ from mailraft.cluster.errors import (
 from mailraft.cluster.local import cold_storage, ports, runfile, web
 from mailraft.cluster.local.child import ChildProcess
 from mailraft.cluster.ops.certs import authority, web_key
+from mailraft.cluster.ops.metrics import fetch_page
 from mailraft.cluster.ops.nodes import ROUTER, NodePool, find_leaders
 from mailraft.cluster.ops.operator import AdminClient
 from mailraft.cluster.process import settings
@@ -87,8 +88,8 @@ class LocalOptions:
         insecure: Run without TLS.
         log_level: The log level of all processes.
         imap_port: The gateway's IMAP port; 0 picks a free one.
-        lmtp_port: The gateway's LMTP port; 0 picks a free one. If both ports are None, no gateway
-            is started.
+        lmtp_port: The gateway's LMTP port; 0 picks a free one. If both ports are None, a gateway
+            is started only with `grpc`.
         sieve_port: The gateway's ManageSieve port; 0 picks a free one, and None disables it.
         smtp_relay: The SMTP server to which the gateway submits outgoing mail, if any.
         pop3_port: The gateway's POP3 port; 0 picks a free one, and None disables it.
@@ -99,6 +100,7 @@ class LocalOptions:
             creates one.
         web_port: The port of the web process; 0 picks a free one, and None starts no web process.
         smtp_relay_settings: The gateway's settings for the TLS and the login of the relay.
+        grpc: Start a gateway for the gRPC API even if it serves neither IMAP nor LMTP.
     """
 
     nodes: int | None = None
@@ -117,6 +119,12 @@ class LocalOptions:
     cold_key_file: Path | None = None
     web_port: int | None = None
     smtp_relay_settings: Mapping[str, str | bool | Path] = field(default_factory=dict)
+    grpc: bool = False
+
+    @property
+    def has_mail_ports(self) -> bool:
+        """Whether a gateway serves IMAP and LMTP."""
+        return self.imap_port is not None or self.lmtp_port is not None
 
 
 class LocalCluster:
@@ -261,7 +269,7 @@ class LocalCluster:
             del child.settings["initial_cluster_state"]
         self._router = self._make_router()
         self._router.start()
-        if self.options.imap_port is not None or self.options.lmtp_port is not None:
+        if self.options.has_mail_ports or self.options.grpc:
             self._gateway = self._make_gateway()
             self._gateway.start()
         if self.options.web_port is not None:
@@ -424,8 +432,6 @@ class LocalCluster:
         maps = dict(await self.maps([ROUTER, *nodes]))
         if maps.pop(ROUTER, None) is None:
             return "the router does not respond"
-        if self.lmtp_address and not ports.accepts(split_address(self.lmtp_address)[1]):
-            return "the gateway does not respond"  # The gateway opens its LMTP listener last.
         if self.web_url and not ports.accepts(int(self.web_url.rpartition(":")[2])):
             return "the web process does not respond"
         unreachable = [str(node) for node in nodes if node not in maps]
@@ -434,7 +440,20 @@ class LocalCluster:
         led = find_leaders(maps)
         leaderless = [str(shard.id) for shard in self.map.shards if shard.id not in led]
         more = f" and {len(leaderless) - 16} more" if leaderless[16:] else ""
-        return f"no leader in shard {', '.join(leaderless[:16])}{more}" if leaderless else ""
+        if leaderless:
+            return f"no leader in shard {', '.join(leaderless[:16])}{more}"
+        return "" if self._gateway is None else await self._explain_gateway_not_ready()
+
+    async def _explain_gateway_not_ready(self) -> str:
+        """Return why the router cannot forward calls to the gateway yet, or "" if it can."""
+        page = await fetch_page(self.metrics_address("gateway"), "/readyz?verbose")
+        if not page:
+            return "the gateway does not respond"
+        for line in page.splitlines():
+            check, _, result = line.partition(": ")
+            if check in ("serving", "grpc") and result != "ok":
+                return f"the gateway is not ready: {result}"
+        return ""
 
     def _create_node_pool(self) -> NodePool:
         return NodePool(self.map, self.credentials(), FAST_RECONNECT, router=self.router_address)
@@ -634,8 +653,9 @@ class LocalCluster:
         directory.mkdir(mode=0o700, exist_ok=True)
         metrics_address = self.metrics_address("gateway")
         choose_address = partial(self._get_extra_address, "gateway")
-        self.imap_address = choose_address("imap_address", self.options.imap_port)
-        self.lmtp_address = choose_address("lmtp_address", self.options.lmtp_port)
+        if self.options.has_mail_ports:
+            self.imap_address = choose_address("imap_address", self.options.imap_port)
+            self.lmtp_address = choose_address("lmtp_address", self.options.lmtp_port)
         values: dict[str, str | int | float | bool | Path] = {
             "server": self.router_address,
             "name": "localhost",
@@ -665,7 +685,10 @@ class LocalCluster:
             values |= {"certs_folder": certs, **names}
         settings.dump(directory / "gateway.toml", values)
         arguments = ("gateway", "--config", str(directory / "gateway.toml"))
-        return ChildProcess("gateway", arguments, self.logs_folder / "gateway.log")
+        child = ChildProcess("gateway", arguments, self.logs_folder / "gateway.log")
+        # Release 0.6.0 rejects an unknown setting in the file, but ignores it in the environment.
+        child.settings["grpc_address"] = choose_address("grpc_address")
+        return child
 
     def _make_web(self) -> ChildProcess:
         directory = self.folder / "web"

@@ -183,6 +183,27 @@ def load_credentials(settings: ProcessSettings) -> AnyCredentials:
     return Credentials(directory, name)
 
 
+def load_grpc_credentials(settings: GatewaySettings) -> AnyCredentials:
+    """Load the credentials of a gateway's gRPC listener. Raises ClusterError."""
+    directory = settings.certs_folder
+    name = settings.grpc_certificate
+    if directory is None:
+        return Insecure()
+    credentials = Credentials(directory, name)
+    hint = "run `mailraft certs issue NAME --role router`, and set grpc_certificate to that name"
+    for path in credentials.paths():
+        if not file_status.is_file(path):
+            raise SettingsError(f"bad setting grpc_certificate: {path} does not exist", hint)
+    authority.check(directory, name)
+    role = authority.read_role(directory, name)
+    if role is None or not role.is_server:
+        raise SettingsError(
+            f"bad setting grpc_certificate: {directory / name}.pem needs the role router or node",
+            hint,
+        )
+    return credentials
+
+
 def choose_gateway_certificate(settings: GatewaySettings) -> str:
     """Return the name of the certificate that a gateway presents to the cluster.
 
@@ -196,7 +217,7 @@ def choose_gateway_certificate(settings: GatewaySettings) -> str:
     return "client" if not has_own and file_status.exists(directory / "client.pem") else "gateway"
 
 
-def build_caller_limits(settings: ServerSettings) -> CallerLimits:
+def build_caller_limits(settings: ServerSettings | GatewaySettings) -> CallerLimits:
     """Build the per-caller rate and concurrency limits from the settings."""
     return CallerLimits(
         calls_per_s=settings.caller_calls_per_s,
@@ -396,12 +417,15 @@ async def _serve_probes(
     from mailraft.cluster.process.process_metrics import ProcessCollector
 
     credentials = load_credentials(settings)
+    others = []
+    if isinstance(settings, GatewaySettings) and settings.grpc_address:
+        others.append(load_grpc_credentials(settings))
     probes = ProbeServer(checks)
     try:
         await probes.start(address, credentials)
     except OSError as error:
         raise _build_listen_error("metrics_address", address, error.strerror) from error
-    collector = ProcessCollector(checks, credentials)
+    collector = ProcessCollector(checks, credentials, *others)
     REGISTRY.register(collector)
     try:
         yield

@@ -13,6 +13,7 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from mailraft.client import AsyncClient, metrics
 from mailraft.cluster.errors import SettingsError
+from mailraft.cluster.process.compose import build_caller_limits, load_grpc_credentials
 from mailraft.cluster.process.frontend import choose_pseudonyms, load_server_tls
 from mailraft.cluster.process.login_backends import build_login_options
 from mailraft.cluster.process.process_metrics import MailCertificateCollector
@@ -29,11 +30,13 @@ from mailraft.gateway.filtering.global_scripts import (
     GlobalScriptSources,
 )
 from mailraft.gateway.filtering.options import FilterOptions
+from mailraft.gateway.grpc.listener import GrpcOptions
 from mailraft.gateway.learning.rspamd import RspamdEndpoint
 from mailraft.gateway.listeners.proxy import ProxyPolicy
 from mailraft.gateway.maillog.writer import MailLog
 from mailraft.gateway.outgoing.mail import OutgoingPolicy
 from mailraft.gateway.server import Gateway, GatewayOptions
+from mailraft.router.server.service import DRAIN_S
 from mailraft.wire.server.access import AuditEntry
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.call_stats import pseudonymize
@@ -67,7 +70,7 @@ class GatewayProcess:
         registry: CollectorRegistry = REGISTRY,
     ) -> None:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._warnings = settings.list_postfix_warnings()
+        self._warnings = settings.list_warnings()
         self._audit = AuditLog(settings.audit_file)
         self._has_audit_file = settings.audit_file is not None
         self._log_key = None if settings.audit_file or settings.log_addresses else log_key
@@ -111,6 +114,7 @@ class GatewayProcess:
             rspamd=load_rspamd_endpoint(settings),
             smtp_relay=load_smtp_relay(settings),
             outgoing=_build_outgoing_policy(settings),
+            grpc=_build_grpc_options(settings, log_key),
             filtering=load_filter_options(settings, log_key),
         )
         if (tls := options.tls) is not None:
@@ -181,6 +185,23 @@ def load_rspamd_endpoint(settings: GatewaySettings) -> RspamdEndpoint | None:
         return RspamdEndpoint(settings.rspamd_url)
     password = read_secret("rspamd_password_file", path)
     return RspamdEndpoint(settings.rspamd_url, password)
+
+
+def _build_grpc_options(settings: GatewaySettings, log_key: bytes) -> GrpcOptions | None:
+    if not settings.grpc_address:
+        return None
+    return GrpcOptions(
+        settings.grpc_address,
+        settings.servers,
+        load_grpc_credentials(settings),
+        advertise_address=settings.grpc_advertise_address,
+        slow_call_ms=settings.slow_call_ms,
+        audit_file=settings.audit_file,
+        account_key=log_key,
+        connections_max=settings.connections_max,
+        caller_limits=build_caller_limits(settings),
+        drain_s=min(DRAIN_S, settings.stop_grace_s),
+    )
 
 
 def _build_outgoing_policy(settings: GatewaySettings) -> OutgoingPolicy:

@@ -17,12 +17,21 @@ if TYPE_CHECKING:
 
 
 class ProcessCollector(Collector):
-    """Reports the readiness checks and the cluster certificates of this process at each scrape."""
+    """Reports the readiness checks and the cluster certificates of this process at each scrape.
+
+    Of several certificates, it reports the one that expires first.
+    """
 
     def __init__(
-        self, checks: Callable[[], Mapping[str, str]], credentials: AnyCredentials
+        self,
+        checks: Callable[[], Mapping[str, str]],
+        credentials: AnyCredentials,
+        *others: AnyCredentials,
     ) -> None:
-        self._checks, self._credentials = checks, credentials
+        self._checks = checks
+        self._credentials = [
+            each for each in (credentials, *others) if isinstance(each, Credentials)
+        ]
         self._file_version: object = ()
         self._expiry_times_s: dict[str, float] = {}
 
@@ -44,12 +53,15 @@ class ProcessCollector(Collector):
         yield expiry
 
     def _reload_if_changed(self) -> None:
-        version = self._credentials.file_version()
-        if isinstance(self._credentials, Credentials) and version != self._file_version:
+        version = [each.file_version() for each in self._credentials]
+        if self._credentials and version != self._file_version:
             try:
-                self._expiry_times_s = read_expiry_times_s(self._credentials)
+                times_s = [read_expiry_times_s(each) for each in self._credentials]
             except (OSError, ValueError):
                 return  # The files are being replaced, and the previous ones are still in use.
+            self._expiry_times_s = {
+                kind: min(each[kind] for each in times_s) for kind in times_s[0]
+            }
             self._file_version = version
 
 

@@ -45,7 +45,7 @@ class GatewayCall:
 
 
 class DelegatingClient(AsyncClient):
-    """A client with a router's certificate, which can make unary calls on behalf of a caller."""
+    """A client with the listener's certificate, which can make unary calls for a caller."""
 
     def __init__(self, servers: Sequence[str], **options: Any) -> None:
         super().__init__(servers, **options)

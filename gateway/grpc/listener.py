@@ -1,7 +1,8 @@
 """The gRPC listener of a gateway, which is a router that serves the calls of ROUTE_GATEWAY itself.
 
 The listener sees passwords and acts on behalf of its callers, which the role gateway must not be
-able to do. It therefore has a certificate of its own, with the role router.
+able to do. It therefore has a certificate of its own, with the role router. The role node is
+narrower, and suffices for all calls about mail and accounts (`access.FORWARDABLE`).
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from prometheus_client import CollectorRegistry
 from mailraft.gateway.grpc.calls import DelegatingClient, ServicerTable
 from mailraft.router.core.placeholder_map import make_placeholder_map
 from mailraft.router.server import service
-from mailraft.wire.credentials import AnyCredentials, CannotListenError, Insecure
+from mailraft.wire import feature_levels
+from mailraft.wire.credentials import CONNECTIONS_MAX, AnyCredentials, CannotListenError, Insecure
 from mailraft.wire.server.rate_limits import CallerLimits
 
 STORE_DEADLINE_S: Final = 20.0  # This outlasts a leader election.
@@ -33,6 +35,7 @@ class GrpcOptions:
     slow_call_ms: int = 0
     audit_file: Path | None = None
     account_key: bytes = b""
+    connections_max: int = CONNECTIONS_MAX
     caller_limits: CallerLimits = field(default_factory=CallerLimits)
     drain_s: float = service.DRAIN_S
 
@@ -44,7 +47,7 @@ class GrpcListener:
         self._options = options
         self._registry = registry
         self._router: service.RouterServer | None = None
-        self.client = _create_client(options.servers, options.credentials)
+        self.client = create_client(options.servers, options.credentials, STORE_DEADLINE_S)
         self.advertise_address = options.advertise_address
 
     async def start(self, servicers: Sequence[object]) -> str:
@@ -59,6 +62,7 @@ class GrpcListener:
                 slow_call_ms=options.slow_call_ms,
                 audit_file=options.audit_file,
                 account_key=options.account_key,
+                connections_max=options.connections_max,
                 caller_limits=options.caller_limits,
                 seeds=options.servers,
                 serve_gateway_call=ServicerTable(servicers, self.client).serve,
@@ -70,10 +74,13 @@ class GrpcListener:
         self.advertise_address = options.advertise_address or address
         return address
 
-    def find_failure(self) -> str:
+    def find_failure(self, *, is_registered: bool) -> str:
         """Return why the listener is not ready, or "" if it is."""
         if self._router is None:
             return "the listener is starting"
+        level = self._router.dispatcher.table.topology.feature_level
+        if level >= feature_levels.GATEWAY_CALLS and not is_registered:
+            return "the listener has not registered with the cluster"
         return next(filter(None, self._router.checks().values()), "")
 
     async def stop(self, grace_s: float) -> None:
@@ -82,9 +89,12 @@ class GrpcListener:
             await self._router.stop(drain_s=self._options.drain_s, grace_s=grace_s)
 
 
-def _create_client(servers: Sequence[str], credentials: AnyCredentials) -> DelegatingClient:
+def create_client(
+    servers: Sequence[str], credentials: AnyCredentials, deadline_s: float
+) -> DelegatingClient:
+    """Return a client that has the credentials of a listener."""
     if isinstance(credentials, Insecure):
-        return DelegatingClient(servers, insecure=True, deadline_s=STORE_DEADLINE_S)
+        return DelegatingClient(servers, insecure=True, deadline_s=deadline_s)
     return DelegatingClient(
-        servers, certs=credentials.directory, name=credentials.name, deadline_s=STORE_DEADLINE_S
+        servers, certs=credentials.directory, name=credentials.name, deadline_s=deadline_s
     )

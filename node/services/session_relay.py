@@ -239,8 +239,8 @@ class SessionRelay:
 def _check_listener(address: str) -> None:
     """Refuse a gRPC listener unless the caller may see other callers' passwords, as routers do."""
     caller = access.get_caller()
-    if caller is not None and caller.role is not access.Role.ROUTER:
+    if caller is not None and not caller.role.is_server:
         raise errors.MethodNotAllowedError(
-            f"the role {caller.role} may not register a gRPC listener; this needs the role router"
+            f"the role {caller.role} may not register a gRPC listener; use the role router or node"
         )
     validate.check_size(address, "gateway.grpc_address", _NAME_MAX_BYTES)

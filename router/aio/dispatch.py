@@ -131,7 +131,9 @@ class Dispatcher:
 
         If `direct` is False, the addresses are routers, and every request is sent through them.
         """
-        pool = ConnectionPool(credentials)
+        pool = ConnectionPool(
+            credentials, metadata=access.FORWARDED_METADATA if names_caller else ()
+        )
         try:
             if direct:
                 cluster_map = await run_query(pool, MapQuery(addresses))

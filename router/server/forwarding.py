@@ -78,7 +78,7 @@ class Forwarder:
     def __init__(self, node: ForwardingNode, credentials: AnyCredentials) -> None:
         self._node = node
         pool = ConnectionPool(
-            credentials, metadata=((access.FORWARDED_KEY, "1"),), resolve=node.resolve_address
+            credentials, metadata=access.FORWARDED_METADATA, resolve=node.resolve_address
         )
         self._dispatcher = Dispatcher(node.get_map(), credentials, pool=pool)
         self._gateways = GatewayForwarder(self._dispatcher.nodes, credentials)

@@ -43,7 +43,7 @@ class GatewayForwarder:
     """Sends each call to one of the registered listeners, with the identity of its caller."""
 
     def __init__(self, nodes: AsyncClusterView, credentials: AnyCredentials) -> None:
-        self._pool = ConnectionPool(credentials, metadata=((access.FORWARDED_KEY, "1"),))
+        self._pool = ConnectionPool(credentials, metadata=access.FORWARDED_METADATA)
         self._directory = GatewayDirectory(nodes, self._pool)
 
     async def close(self) -> None:

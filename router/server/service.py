@@ -18,13 +18,14 @@ from mailraft.router.aio.collector import DispatchCollector
 from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.follow import RETRY_S, follow_cluster_map
 from mailraft.router.aio.nodes import Refresh
+from mailraft.router.aio.pool import ConnectionPool
 from mailraft.router.core.methods import SERVICES
 from mailraft.router.server.gateway_calls import GatewayForwarder, ServeGatewayCall
 from mailraft.router.server.handlers import make_handlers
 from mailraft.router.server.readiness import NodeContact
 from mailraft.v1 import cluster_pb2
 from mailraft.wire import credentials as wire_credentials
-from mailraft.wire.server import tunnel
+from mailraft.wire.server import access, tunnel
 from mailraft.wire.server.audit import AuditLog
 from mailraft.wire.server.health import HealthServicer, add_health_service
 from mailraft.wire.server.interceptor import Interceptor
@@ -147,8 +148,17 @@ async def serve(
             are accepted once the real map has arrived.
         serve_gateway_call: Serves the calls of ROUTE_GATEWAY. By default, they are forwarded.
     """
+    # The listener of a gateway may have the certificate of a node.
+    metadata = access.FORWARDED_METADATA if serve_gateway_call else ()
+    pool = ConnectionPool(credentials, metadata=metadata)
     dispatcher = Dispatcher(
-        cluster_map, credentials, refresh=refresh, capabilities=capabilities, zone=zone, seeds=seeds
+        cluster_map,
+        credentials,
+        refresh=refresh,
+        capabilities=capabilities,
+        zone=zone,
+        pool=pool,
+        seeds=seeds,
     )
     calls = RpcMetrics(registry or CollectorRegistry())
     if registry is not None:

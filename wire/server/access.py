@@ -31,6 +31,7 @@ PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
 PRIVILEGES_KEY = "x-mailraft-privileges"
 # With this key, a node has the role of a router for the methods in FORWARDABLE.
 FORWARDED_KEY = "x-mailraft-forwarded"
+FORWARDED_METADATA = ((FORWARDED_KEY, "1"),)
 
 
 class Role(enum.StrEnum):

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import time
 from collections import deque
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -156,6 +157,7 @@ def up(
             cold_url=cold_url,
             cold_key_file=cold_key_file,
             web_port=None if no_web else web_port,
+            grpc=True,
         )
         asyncio.run(_run(folder, options, output))
 
@@ -297,7 +299,8 @@ def _print_banner(
         f"                  mailraft account password alice{connection_options}\n"
         f"  mail filters    ManageSieve at {cluster.sieve_address}\n"
         f"  mail servers    LMTP at {cluster.lmtp_address}\n"
-        f"  outgoing mail   {f'SMTP to {relay}' if relay else 'not sent (see --smtp-relay)'}\n"
+        f"  outgoing mail   {f'SMTP to {relay}' if relay else 'local only (see --smtp-relay)'}\n"
+        f"{_describe_steps_to_send(cluster, connection_options)}"
         f"{cold_line}{web_lines}"
         f"  try             mailraft cluster status{connection_options}\n"
         f"                  mailraft account create alice{connection_options}\n"
@@ -305,6 +308,25 @@ def _print_banner(
         f"                  mailraft mail list alice{connection_options}\n"
         "Press Ctrl-C to stop."
     )
+
+
+def _describe_steps_to_send(cluster: LocalCluster, connection_options: str) -> str:
+    """Return the banner's lines on what a directory of an earlier release needs to send mail."""
+    from mailraft.cluster.ops.certs import authority
+    from mailraft.wire import feature_levels
+
+    commands = []
+    if cluster.map.feature_level < feature_levels.GATEWAY_CALLS:
+        commands.append(f"mailraft upgrade finalize{connection_options}")
+    if certs := cluster.certs_folder:
+        roles = {"client": "service", "admin": "operator"}
+        with suppress(ClusterError):  # The directory may contain a PEM file of another kind.
+            for each in authority.inspect(certs):
+                if each.name in roles and not (each.permissions or each.accounts or each.domains):
+                    options = f"--role {roles[each.name]} --permissions all --dir {certs}"
+                    commands.append(f"mailraft certs issue {each.name} {options}")
+    lines = ["to send through the API, first run:", *commands] if commands else []
+    return "".join(f"{'':18}{each}\n" for each in lines)
 
 
 def _format_connection_options(cluster: LocalCluster) -> str:

@@ -86,6 +86,11 @@ async def _check_gateway(settings: GatewaySettings) -> None:
     from mailraft.cluster.process.gateway import GatewayProcess
 
     _check_servers(settings)
+    if settings.grpc_address:
+        with _attribute_errors("grpc_certificate"):
+            credentials = compose.load_grpc_credentials(settings)
+            if isinstance(credentials, Credentials):
+                certificates.check_certificate(credentials, "listener")
     certificate = compose.choose_gateway_certificate(settings)
     gateway = GatewayProcess(settings, certificate, b"", CollectorRegistry())
     await gateway.stop(0)
@@ -137,7 +142,7 @@ def collect_warnings(settings: ProcessSettings) -> list[str]:
         )
     ]
     if isinstance(settings, GatewaySettings):
-        warnings += settings.list_postfix_warnings()
+        warnings += settings.list_warnings()
     if isinstance(settings, GatewaySettings) and settings.certs_folder and not settings.insecure:
         name = compose.choose_gateway_certificate(settings)
         if authority.read_role(settings.certs_folder, name) is not Role.GATEWAY:

@@ -22,6 +22,7 @@ _ROLES = {
     "node": {Role.NODE},
     "router": {Role.ROUTER},
     "gateway": {Role.GATEWAY, Role.SERVICE, Role.ROUTER, Role.OPERATOR},
+    "listener": {Role.ROUTER, Role.NODE},
     "web": {Role.WEB},
 }
 
@@ -29,8 +30,9 @@ _ROLES = {
 def check_certificate(credentials: Credentials, identity: str) -> None:
     """Check that a certificate is valid now, is signed by ca.pem, and has its names and role.
 
-    `identity` is node-NUMBER, router, gateway or web. A node's certificate must have it as its
-    common name, and every server certificate must include TARGET_NAME.
+    `identity` is node-NUMBER, router, gateway, web, or listener for the gRPC listener of a gateway.
+    A node's certificate must have it as its common name, and every server certificate must include
+    TARGET_NAME.
     """
     directory = Path(credentials.directory)
     path, authority_path = directory / f"{credentials.name}.pem", directory / "ca.pem"

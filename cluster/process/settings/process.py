@@ -22,7 +22,7 @@ ENV_PREFIX = "MAILRAFT_"
 LogFormat = Literal["auto", "json", "console"]
 Component = Literal["node", "router", "client", "gateway", "web", "cluster", "wire"]
 
-_Certificate = Annotated[
+CertificateName = Annotated[
     str,
     require_pattern(
         r"[a-z0-9-]{0,63}",
@@ -48,7 +48,7 @@ class ProcessSettings(BaseSettings):
 
     Required unless `insecure` is set.
     """
-    certificate: _Certificate = ""
+    certificate: CertificateName = ""
     """Name of this process's certificate in `certs_folder`.
 
     If empty, the name is node-NUMBER, router, gateway or web. A gateway falls back to client if

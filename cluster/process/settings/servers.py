@@ -20,16 +20,9 @@ from mailraft.cluster.process.settings.process import ProcessSettings
 from mailraft.objects.s3 import parse_url
 
 
-class ServerSettings(ProcessSettings):
-    """The settings of the processes that serve the gRPC API: nodes and routers."""
+class CallSettings(ProcessSettings):
+    """The limits and the slow log for incoming gRPC calls."""
 
-    listen_address: TcpListenerAddress
-    """HOST:PORT on which to serve gRPC."""
-    map_file: Path
-    """The initial cluster map, written by `mailraft config map`.
-
-    All processes use the same file.
-    """
     slow_call_ms: DurationMs = Field(default=1_000, ge=0)
     """Calls that take longer than this many milliseconds are logged with the reason (see `mailraft
     slow-log`). 0 disables the slow log.
@@ -56,6 +49,18 @@ class ServerSettings(ProcessSettings):
     """Maximum number of concurrent streams from one client certificate.
 
     Further streams fail with OVERLOADED and a retry delay.
+    """
+
+
+class ServerSettings(CallSettings):
+    """The settings of the processes that serve the gRPC API: nodes and routers."""
+
+    listen_address: TcpListenerAddress
+    """HOST:PORT on which to serve gRPC."""
+    map_file: Path
+    """The initial cluster map, written by `mailraft config map`.
+
+    All processes use the same file.
     """
 
     @model_validator(mode="after")

@@ -80,7 +80,7 @@ class GatewayInstance(_message.Message):
     """
     grpc_address: _builtins.str
     """The HOST:PORT at which nodes and routers reach the gateway's gRPC listener, if it has one. The
-    forwarded calls contain passwords, so any role but router is refused with METHOD_NOT_ALLOWED.
+    forwarded calls contain passwords, so roles other than router and node get METHOD_NOT_ALLOWED.
     """
     @_builtins.property
     def domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -5,7 +5,9 @@ A feature contributes either a base class of GatewaySettings or a field that is 
 
 from __future__ import annotations
 
+from mailraft.cluster.process.settings.fields import is_local_listener
 from mailraft.cluster.process.settings.gateway.general import GeneralSettings
+from mailraft.cluster.process.settings.gateway.grpc import GrpcSettings
 from mailraft.cluster.process.settings.gateway.imap import ImapServerSettings
 from mailraft.cluster.process.settings.gateway.listeners import ListenerSettings
 from mailraft.cluster.process.settings.gateway.logins import LoginSettings
@@ -20,6 +22,7 @@ from mailraft.cluster.process.settings.gateway.sieve import FilteringSettings
 
 # The documentation lists the settings in the reverse order of the base classes.
 class GatewaySettings(
+    GrpcSettings,
     LoginSettings,
     MailLogSettings,
     ListenerSettings,
@@ -33,3 +36,20 @@ class GatewaySettings(
     GeneralSettings,
 ):
     """The settings of a gateway, which serves IMAP to mail clients and LMTP to mail servers."""
+
+    def list_warnings(self) -> list[str]:
+        """Return a warning for each combination of settings that is valid but unsafe."""
+        warnings = self.list_postfix_warnings()
+        for_mail_clients = (
+            self.imap_address,
+            self.imaps_address,
+            self.pop3_address,
+            self.pop3s_address,
+            self.managesieve_address,
+        )
+        if self.grpc_address and not all(map(is_local_listener, for_mail_clients)):
+            warnings.append(
+                "grpc_address gives a process that mail clients can reach a key that can take "
+                "over any account: run the gRPC listener in a gateway process of its own"
+            )
+        return warnings
