@@ -822,6 +822,7 @@ class ModifyKeywordsResponse(_message.Message):
     MODIFIED_RANGES_FIELD_NUMBER: _builtins.int
     NOT_FOUND_IDS_FIELD_NUMBER: _builtins.int
     REMAINING_FIELD_NUMBER: _builtins.int
+    REMAINING_THREAD_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
@@ -849,6 +850,10 @@ class ModifyKeywordsResponse(_message.Message):
     def remaining(self) -> _common_pb2.UidSet:
         """For a selection by UID: the UIDs that were not processed. Absent if all were."""
 
+    @_builtins.property
+    def remaining_thread(self) -> _common_pb2.ThreadSelector:
+        """For a selection by thread: the messages that were not processed. Absent if all were."""
+
     def __init__(
         self,
         *,
@@ -859,10 +864,11 @@ class ModifyKeywordsResponse(_message.Message):
         modified_ranges: _abc.Iterable[_builtins.int] | None = ...,
         not_found_ids: _abc.Iterable[_builtins.str] | None = ...,
         remaining: _common_pb2.UidSet | None = ...,
+        remaining_thread: _common_pb2.ThreadSelector | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["remaining", b"remaining", "served", b"served"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["remaining", b"remaining", "remaining_thread", b"remaining_thread", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "modified_ids", b"modified_ids", "modified_ranges", b"modified_ranges", "not_found_ids", b"not_found_ids", "remaining", b"remaining", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "modified_ids", b"modified_ids", "modified_ranges", b"modified_ranges", "not_found_ids", b"not_found_ids", "remaining", b"remaining", "remaining_thread", b"remaining_thread", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1076,6 +1082,10 @@ class MoveMessagesRequest(_message.Message):
     source_mailbox_id: _builtins.str
     """For a selection by ID: the mailbox from which the messages are removed. For a selection by UID,
     it must be empty or name the mailbox of the UIDs.
+
+    For a selection by thread: moves the thread's messages in this mailbox, regardless of `trash`.
+    If empty, the thread leaves all its mailboxes except those with the roles SENT, DRAFTS,
+    SCHEDULED and JUNK, and leaves the Trash only if `trash` is set.
     """
     duplicate: _builtins.bool
     """If the target already holds a message, adds a duplicate of it with a new UID, as IMAP MOVE
@@ -1120,6 +1130,7 @@ class MoveMessagesResponse(_message.Message):
     MOVED_FIELD_NUMBER: _builtins.int
     NOT_FOUND_IDS_FIELD_NUMBER: _builtins.int
     REMAINING_FIELD_NUMBER: _builtins.int
+    REMAINING_THREAD_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     @_builtins.property
     def served(self) -> _common_pb2.Served: ...
@@ -1135,6 +1146,10 @@ class MoveMessagesResponse(_message.Message):
 
     @_builtins.property
     def remaining(self) -> _common_pb2.UidSet: ...
+    @_builtins.property
+    def remaining_thread(self) -> _common_pb2.ThreadSelector:
+        """See ModifyKeywordsResponse.remaining_thread."""
+
     def __init__(
         self,
         *,
@@ -1143,10 +1158,11 @@ class MoveMessagesResponse(_message.Message):
         moved: _abc.Iterable[_message_pb2.MessageMapping] | None = ...,
         not_found_ids: _abc.Iterable[_builtins.str] | None = ...,
         remaining: _common_pb2.UidSet | None = ...,
+        remaining_thread: _common_pb2.ThreadSelector | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["remaining", b"remaining", "served", b"served"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["remaining", b"remaining", "remaining_thread", b"remaining_thread", "served", b"served"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["moved", b"moved", "not_found_ids", b"not_found_ids", "remaining", b"remaining", "served", b"served", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["moved", b"moved", "not_found_ids", b"not_found_ids", "remaining", b"remaining", "remaining_thread", b"remaining_thread", "served", b"served", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

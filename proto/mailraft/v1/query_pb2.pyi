@@ -208,8 +208,12 @@ Global___QueryRow: _TypeAlias = QueryRow  # noqa: Y015
 
 @_typing.final
 class ThreadSummary(_message.Message):
-    """Describes a thread with its messages in all mailboxes, so that a row of the INBOX includes the
-    replies in Sent. To list these messages, query with the condition thread_id.
+    """Describes a thread across mailboxes, so that a row of the INBOX includes the replies in Sent.
+    GetDisplayThread returns the messages.
+
+    The Trash is kept apart, as in Mailbox.unread_threads (RFC 8621 section 2). A row of the Trash
+    describes only the messages in the Trash. Any other row leaves out the messages that are only in
+    the Trash, unless the query matches them. For a principal, only the readable mailboxes count.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
