@@ -190,6 +190,13 @@ class SearchArgs(ReadArgs, total=False):
 class QueryArgs(ReadArgs, total=False):
     """The keyword options of query_messages and list_query_changes."""
 
+    search: str
+    """What a user has typed into a search box, such as "from:anna has:attachment printer". Pass
+    None as the mailbox to search all mailboxes."""
+    time_zone: str
+    """The IANA time zone of the dates in `search`. The default is UTC."""
+    snippets: bool
+    """Give each row a `snippet`, which shows where its message matches."""
     only: search_pb2.MessageFilter
     """List only the messages that match this filter."""
     sort: Sequence[search_pb2.SortKey]

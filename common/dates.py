@@ -25,14 +25,14 @@ _FORMATS: Final = (
 _UNORDERED: Final = r"(\d\d?)[-/](\d\d?)[-/](\d{4})"
 
 
-def parse_day(text: str, today: date) -> date:
+def parse_day(text: str, today: date, years: range = YEARS) -> date:
     """Return the day that a text names. Raises ValueError if it is invalid or ambiguous."""
     text = " ".join(text.lower().split())
     if text in _RELATIVE_DAYS:
         return today + timedelta(days=_RELATIVE_DAYS[text])
     year, month, day = _split_day(text)
-    if year not in YEARS:
-        raise ValueError(f"the year must be between {YEARS[0]} and {YEARS[-1]}")
+    if year not in years:
+        raise ValueError(f"the year must be between {years[0]} and {years[-1]}")
     try:
         return date(year, month, day)
     except ValueError:

@@ -14,6 +14,18 @@ from mailraft.v1 import message_pb2, query_pb2, search_pb2
 from mailraft.wire import limits
 
 
+def _build_query(mailbox: Mailbox | None, args: QueryArgs) -> query_pb2.MessageQuery:
+    query = calls.build_query(mailbox, args)
+    if text := args.get("search"):
+        typed = search_pb2.SearchString(text=text, time_zone=args.get("time_zone", ""))
+        condition = search_pb2.MessageFilter(search=typed)
+        if query.HasField("filter"):
+            both = search_pb2.FilterList(filters=[query.filter, condition])
+            condition = search_pb2.MessageFilter(all_of=both)
+        query.filter.CopyFrom(condition)
+    return query
+
+
 class SearchCalls(ClientBase):
     """The part of the client API that searches the messages of an account."""
 
@@ -37,7 +49,8 @@ class SearchCalls(ClientBase):
         """
         request = query_pb2.QueryMessagesRequest(
             account_id=account_id,
-            query=calls.build_query(mailbox, args),
+            query=_build_query(mailbox, args),
+            include_snippets=args.get("snippets", False),
             position=position,
             anchor=anchor,
             anchor_offset=anchor_offset,
@@ -64,7 +77,8 @@ class SearchCalls(ClientBase):
         """
         request = query_pb2.ListQueryChangesRequest(
             account_id=account_id,
-            query=calls.build_query(mailbox, args),
+            query=_build_query(mailbox, args),
+            include_snippets=args.get("snippets", False),
             since_state=since_state,
             max_changes=max_changes,
             view=message_pb2.MessageView.ValueType(args.get("view", MessageView.FULL)),

@@ -16,7 +16,7 @@ from mailraft.cluster.cli.mail.selection import MessageSelection, select_message
 from mailraft.cluster.cli.output import Output, emit
 from mailraft.cluster.cli.session import CommandSession, client_command
 from mailraft.cluster.errors import SettingsError
-from mailraft.v1 import message_pb2
+from mailraft.v1 import message_pb2, search_pb2
 
 # The results of all accounts are held in memory, to sort them and to align the columns.
 RESULTS_MAX = 100_000
@@ -47,6 +47,12 @@ async def search(
     ] = False,
     every: bulk.AllOption = False,
     match: bulk.MatchOption = None,
+    typed: Annotated[
+        str | None,
+        typer.Option(
+            "-q", "--query", metavar="TEXT", help="Search in the syntax of Gmail; dates are in UTC."
+        ),
+    ] = None,
 ) -> None:
     """Search the messages of one or many accounts, newest first.
 
@@ -75,12 +81,15 @@ async def search(
 
     Example: mailraft mail search alice body invoice --snippets
 
+    Example: mailraft mail search alice -q 'from:anna has:attachment printer'
+
     Example: mailraft mail search --match '*@example.org' subject invoice
     """  # noqa: D301  # \b stops click from rewrapping the paragraph
     headers = ["MAILBOX", *message_format.HEADERS, *(["SNIPPET"] if with_snippets else [])]
     run = bulk.BulkRun(session)
     if (pattern := bulk.choose_pattern(every=every, match=match)) is None:
         account, parsed = bulk.require_account(account), parse(query or [])
+        _add_search_string(parsed, typed)
         if with_snippets and (parsed.ids or parsed.uids):
             raise SettingsError("--snippets needs search conditions, not IDs or UIDs")
         selection = await select_messages(session.client, account, parsed)
@@ -88,6 +97,7 @@ async def search(
         document: dict[str, object] = {}
     else:
         parsed = bulk.parse_query(account, query or [])
+        _add_search_string(parsed, typed)
         results = await _search_accounts(
             session, run, pattern, parsed, limit, with_snippets=with_snippets
         )
@@ -100,6 +110,14 @@ async def search(
         subject = "there are" if pattern is None else "some accounts have"
         typer.echo(f"{subject} more than {limit} messages (more: --limit N)", err=True)
     run.exit_if_failed()
+
+
+def _add_search_string(query: MessageQuery, text: str | None) -> None:
+    if not text:
+        return
+    if query.ids or query.uids:
+        raise SettingsError("message IDs or UIDs cannot be combined with --query")
+    query.conditions.append(search_pb2.MessageFilter(search=search_pb2.SearchString(text=text)))
 
 
 async def _search_accounts(

@@ -20,8 +20,9 @@ from mailraft.node.query_index.table import Rows, find_sender
 from mailraft.node.query_index.table_filter import parse_numbers
 from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
-from mailraft.node.services.reading import search
+from mailraft.node.services.reading import search, snippets
 from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
+from mailraft.node.services.reading.search_box import SearchExpander
 from mailraft.node.services.time_slicing import ReadScheduler
 from mailraft.node.services.watching.changes import with_min_state
 from mailraft.v1 import common_pb2, message_pb2
@@ -43,8 +44,17 @@ class QueryHandler:
         self, request: pb.QueryMessagesRequest, call: HandlerCall
     ) -> pb.QueryMessagesResponse:
         snapshot = await self._read_account(request, call)
-        definition, read = _define_list(snapshot.view, request), partial(_read_page, request)
-        return await self._runner.read_list(request.account_id, snapshot, definition, read, call)
+        expander = SearchExpander(request.account_id, snapshot, call)
+        request = expander.expand(request)
+        definition = _define_list(snapshot.view, request)
+        read = partial(_read_page, request, expander)
+        page = await self._runner.read_list(request.account_id, snapshot, definition, read, call)
+        if request.include_snippets:
+            count = await snippets.add_row_snippets(request, page.rows, snapshot, call)
+            if count < len(page.rows):
+                del page.rows[count:]
+                page.limit = count
+        return page
 
     async def ListQueryChanges(
         self, request: pb.ListQueryChangesRequest, call: HandlerCall
@@ -56,9 +66,20 @@ class QueryHandler:
             )
         min_state = with_min_state(request.read_options, since).min_state
         snapshot = await self._read_account(request, call, min_state)
+        expander = SearchExpander(request.account_id, snapshot, call)
+        request = expander.expand(request)
+        expander.check_unchanged_since(since.modseq)
         definition = _define_list(snapshot.view, request)
-        read = partial(_read_changes, request, since.modseq)
-        return await self._runner.read_list(request.account_id, snapshot, definition, read, call)
+        read = partial(_read_changes, request, expander, since.modseq)
+        changes = await self._runner.read_list(request.account_id, snapshot, definition, read, call)
+        if request.include_snippets:
+            count = await snippets.add_row_snippets(request, changes.added, snapshot, call)
+            if count < len(changes.added):
+                raise errors.LimitReachedError(
+                    "the list has too many added rows for snippets; call QueryMessages instead",
+                    metadata={"limit": "include_snippets", "max": str(count)},
+                )
+        return changes
 
     async def _read_account(
         self, request: _Request, call: HandlerCall, min_state: str = ""
@@ -106,8 +127,9 @@ def _confirm_mailbox(
 
 
 def _read_page(
-    request: pb.QueryMessagesRequest, turn: QueryTurn, results: ResultList
+    request: pb.QueryMessagesRequest, expander: SearchExpander, turn: QueryTurn, results: ResultList
 ) -> Steps[pb.QueryMessagesResponse]:
+    expander.confirm(turn.snapshot)
     _confirm_mailbox(request, turn, results)
     total = len(results.order)
     start = request.position + (total if request.position < 0 else 0)
@@ -146,8 +168,13 @@ def _locate_anchor(results: ResultList, anchor: str) -> Rows:
 
 
 def _read_changes(
-    request: pb.ListQueryChangesRequest, since: int, turn: QueryTurn, results: ResultList
+    request: pb.ListQueryChangesRequest,
+    expander: SearchExpander,
+    since: int,
+    turn: QueryTurn,
+    results: ResultList,
 ) -> Steps[pb.ListQueryChangesResponse]:
+    expander.confirm(turn.snapshot)
     record = _confirm_mailbox(request, turn, results)
     is_role_movable = request.query.mailbox_role not in (0, common_pb2.MAILBOX_ROLE_INBOX)
     if record is not None and is_role_movable and record.object_modseq > since:

@@ -41,6 +41,7 @@ from mailraft.node.services import convert, read_levels, validate
 from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import snippets
 from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
+from mailraft.node.services.reading.search_box import SearchExpander
 from mailraft.node.services.reading.text_matcher import TextMatcher
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
 from mailraft.v1 import message_pb2
@@ -136,6 +137,9 @@ class SearchHandler:
         )
         await self._scheduler.wait_for_slice(call)
         snapshot = await read_levels.read_account(request.account_id, request.read_options, call)
+        if message_filter is not None:
+            request = SearchExpander(request.account_id, snapshot, call).expand(request)
+            message_filter = request.filter
         with closing(PinnableView(snapshot.replica.view)) as view:
             mailbox = validate.parse_mailbox_id(request.mailbox_id) if request.mailbox_id else 0
             if mailbox:

@@ -15,9 +15,11 @@ from mailraft.node.mailstore.errors import MailstoreError
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.replica.shard import Replica
 from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.read_levels import AccountReadView
 from mailraft.node.services.reading import blob_source
-from mailraft.v1 import message_pb2
+from mailraft.v1 import message_pb2, query_pb2
 from mailraft.v1 import search_pb2 as pb
+from mailraft.wire import tokens
 
 # The snippets of a page have at most 3 KiB each, so they fit into the margin of REPLY_MAX_BYTES.
 SNIPPETS_MAX = 100
@@ -41,31 +43,91 @@ async def add_snippets(
     `records` begins with the records of those messages. If a limit is reached, the messages without
     a snippet are removed from the response, but never the first. Raises BLOB_CORRUPT.
     """
-    terms = list(_iter_terms(request.filter))
-    in_subject = _select_needles(terms, pb.TEXT_FIELD_SUBJECT)
-    in_body = _select_needles(terms, pb.TEXT_FIELD_BODY)
-    start_s, read_bytes = call.node.now_s(), 0
-    until_s = start_s + (call.deadline_s - start_s) * TIME_SHARE
-
-    def build_snippet(message_id: str, derived: bytes, raw: bytes) -> pb.SearchSnippet:
-        subject = message_pb2.Derived.FromString(derived).envelope.subject
-        versions = message_text.iter_body_versions(raw)
-        candidates = (excerpts.build_excerpt(each, in_body) for each in versions)
-        return pb.SearchSnippet(
-            message_id=message_id,
-            subject=_to_proto(excerpts.build_excerpt(subject, in_subject)),
-            body=_to_proto(next(filter(None, candidates), None)),
-        )
-
-    for message, record in zip(response.messages[:SNIPPETS_MAX], records, strict=False):
-        raw = await _read_message(replica, request.account_id, record, call) if in_body else b""
-        snippet = await asyncio.to_thread(build_snippet, message.id, record.derived, raw)
-        response.snippets.append(snippet)
-        read_bytes += len(raw)
-        if read_bytes >= READ_MAX_BYTES or call.node.now_s() >= until_s:
+    builder = _SnippetBuilder(request.account_id, request.filter, replica, call)
+    for record in records[: min(len(response.messages), SNIPPETS_MAX)]:
+        response.snippets.append(await builder.build(record))
+        if builder.read_bytes >= READ_MAX_BYTES or builder.is_late:
             break
     del response.messages[len(response.snippets) :]
     return len(response.messages)
+
+
+async def add_row_snippets(
+    request: query_pb2.QueryMessagesRequest | query_pb2.ListQueryChangesRequest,
+    rows: Sequence[query_pb2.QueryRow],
+    snapshot: AccountReadView,
+    call: HandlerCall,
+) -> int:
+    """Add a snippet to as many rows as the limits allow, and return their number.
+
+    READ_MAX_BYTES does not apply, because one large attachment would end the page that a user sees.
+    """
+    builder = _SnippetBuilder(request.account_id, request.query.filter, snapshot.replica, call)
+    count = 0
+    for row in rows[:SNIPPETS_MAX]:
+        record = _find_record(request.account_id, row.message.id, snapshot)
+        if record is None:
+            row.snippet.message_id = row.message.id
+        else:
+            row.snippet.CopyFrom(await builder.build(record))
+        count += 1
+        if builder.is_late:
+            break
+    return count
+
+
+def _find_record(
+    account_id: str, message_id: str, snapshot: AccountReadView
+) -> record_pb2.MessageRecord | None:
+    """Return the current record of a message, or None if it was deleted during the call."""
+    view = snapshot.replica.view
+    try:
+        account = queries.get_account(view, account_id)
+        record = queries.get_message(view, account_id, tokens.parse_message_id(message_id))
+    except MailstoreError:
+        return None
+    # A new account with the same name uses the same message IDs.
+    return record if account.creation_index == snapshot.account.creation_index else None
+
+
+class _SnippetBuilder:
+    """Builds the snippets of one call, and counts their cost."""
+
+    def __init__(
+        self, account_id: str, message_filter: pb.MessageFilter, replica: Replica, call: HandlerCall
+    ) -> None:
+        self._account_id = account_id
+        self._replica = replica
+        self._call = call
+        terms = list(_iter_terms(message_filter))
+        self._in_subject = _select_needles(terms, pb.TEXT_FIELD_SUBJECT)
+        self._in_body = _select_needles(terms, pb.TEXT_FIELD_BODY)
+        start_s = call.node.now_s()
+        self._until_s = start_s + (call.deadline_s - start_s) * TIME_SHARE
+        self.read_bytes = 0
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the snippets have used up their share of the call's time."""
+        return self._call.node.now_s() >= self._until_s
+
+    async def build(self, record: record_pb2.MessageRecord) -> pb.SearchSnippet:
+        """Return the snippet of a message. Raises BLOB_CORRUPT."""
+        raw = b""
+        if self._in_body:
+            raw = await _read_message(self._replica, self._account_id, record, self._call)
+        self.read_bytes += len(raw)
+        return await asyncio.to_thread(self._extract, record, raw)
+
+    def _extract(self, record: record_pb2.MessageRecord, raw: bytes) -> pb.SearchSnippet:
+        subject = message_pb2.Derived.FromString(record.derived).envelope.subject
+        versions = message_text.iter_body_versions(raw)
+        candidates = (excerpts.build_excerpt(each, self._in_body) for each in versions)
+        return pb.SearchSnippet(
+            message_id=tokens.format_message_id(record.message),
+            subject=_to_proto(excerpts.build_excerpt(subject, self._in_subject)),
+            body=_to_proto(next(filter(None, candidates), None)),
+        )
 
 
 def _iter_terms(condition: pb.MessageFilter, negated: bool = False) -> Iterator[pb.TextMatch]:

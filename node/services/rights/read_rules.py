@@ -27,6 +27,7 @@ _MESSAGE_CONDITIONS = frozenset(
     {
         *("has_keyword", "not_keyword", "deleted", "size_min_bytes", "size_below_bytes"),
         *("received", "saved", "sent", "header", "text", "has_attachment", "modseq_min", "ids"),
+        "search",  # It resolves only the names of readable mailboxes.
     }
 )
 
