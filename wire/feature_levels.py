@@ -116,6 +116,8 @@ NEW_OWNERS = 6
 DISABLED_TEAMS = 6
 # Gateways send the out-of-office reply of an account, and the web process may change it.
 OUT_OF_OFFICE = 6
+# Gateways accept mail for sending, within limits, and an append can replace a message.
+SUBMISSIONS = 6
 # The preview of a message skips padding, and shows the text of opaque signed mail.
 PARSER_VERSION_3 = 6
 # Shards record their changes and the causes for WatchFeed, and cursors name their cluster.
@@ -162,6 +164,12 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.v1.LevelPolicy.purge_when_full": EARLY_PURGE,
         "mailraft.internal.v1.Command.purge_expunged": EARLY_PURGE,
         "mailraft.internal.v1.CollectBodies.short_grace": EARLY_PURGE,
+        "mailraft.internal.v1.Append.replaced_message": SUBMISSIONS,
+        "mailraft.internal.v1.Append.is_submission": SUBMISSIONS,
+        "mailraft.v1.Settings.send_recipients_per_hour": SUBMISSIONS,
+        "mailraft.v1.Settings.send_recipients_per_day": SUBMISSIONS,
+        "mailraft.v1.LevelPolicy.send_recipients_per_hour": SUBMISSIONS,
+        "mailraft.v1.LevelPolicy.send_recipients_per_day": SUBMISSIONS,
         "mailraft.internal.v1.Command.expire_messages": EXPIRY,
         "mailraft.internal.v1.DoChore.keep_recoverable": EXPIRY,
         "mailraft.internal.v1.UpdateMailbox.record_role_change": EXPIRY,

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from mailraft.v1.submission_pb2 import SaveDraftRequest, SendMessageRequest
+from mailraft.wire import limits
+
 # Applications have been free to name their own documents "submissions/...".
 PREFIX: Final = "$submissions/"
 LIMITS_DOCUMENT: Final = f"{PREFIX}limits"
@@ -18,3 +21,14 @@ DEFAULT_RECIPIENTS_PER_DAY: Final = 10_000
 def is_submission_document(name: str) -> bool:
     """Return whether a document is a record, a counter or a queue entry of submitted mail."""
     return name.startswith((PREFIX, *QUEUE_PREFIXES))
+
+
+def may_be_large(request: SendMessageRequest | SaveDraftRequest) -> bool:
+    """Return whether a request is large, or includes stored content of an unknown size."""
+    if isinstance(request, SendMessageRequest) and (request.blob_id or request.draft_id):
+        return True
+    return (
+        request.fields.HasField("forward")
+        or not all(each.HasField("data") for each in request.fields.attachments)
+        or request.ByteSize() > limits.UPLOAD_ABOVE_BYTES
+    )

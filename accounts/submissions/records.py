@@ -68,9 +68,8 @@ class SubmissionRecord:
     recipients: tuple[RecipientRecord, ...]
     authors: tuple[str, ...] = ()  # These are the addresses in the originator fields.
     fingerprint: str = ""  # This hash of the request tells a retry from a reuse of its ID.
-    # These three values identify the Sent copy, whose ID changes in a rename or a restore.
+    # These two values identify the Sent copy, whose ID changes in a rename or a restore.
     message_id: str = ""  # This is the Message-ID field, with its angle brackets.
-    size_bytes: int = 0
     created_ms: int = 0
     send_at_ms: int = 0  # This is 0 unless the mail was scheduled.
     # These values are set if a principal other than the owner has submitted the mail.
@@ -82,6 +81,10 @@ class SubmissionRecord:
     def is_pending(self) -> bool:
         """Whether the queue still has to send the mail to any recipient."""
         return any(each.state.is_pending for each in self.recipients)
+
+    def has_state(self, state: RecipientState) -> bool:
+        """Return whether any recipient is in a state."""
+        return any(each.state is state for each in self.recipients)
 
     def list_pending(self) -> list[str]:
         """Return the addresses to which the queue still has to send the mail."""

@@ -106,6 +106,7 @@ class MessageCalls(BodyCalls, FlagCalls):
         ignore_quota: bool = False,
         quota_grace_bytes: int = 0,
         cause: ChangeCause = ChangeCause.UNSPECIFIED,
+        replace_message_id: str = "",
         **args: Unpack[WriteArgs],
     ) -> Sequence[delivery_pb2.AppendedMessage]:
         """Append messages to a mailbox atomically and in order, and return the result for each.
@@ -117,6 +118,8 @@ class MessageCalls(BodyCalls, FlagCalls):
         `ignore_quota` (feature level 5), the messages are stored even if they exceed the quota.
         With `quota_grace_bytes` (feature level 5), they may exceed the storage quota by that much
         if the account is still below it. `cause` is what watch_feed reports instead of APPENDED.
+        The message `replace_message_id` (feature level 6) is expunged in the same step, and the
+        call raises MessageNotFoundError if it does not exist.
 
         Raises MailboxNotFoundError, OverQuotaError or MessageTooLargeError, and with `documents`
         also the errors of write_documents.
@@ -125,6 +128,8 @@ class MessageCalls(BodyCalls, FlagCalls):
         changes = build_changes(documents)
         if changes:
             await self._require_feature_level(feature_levels.DOCUMENTS, args)
+        if replace_message_id:
+            await self._require_feature_level(feature_levels.SUBMISSIONS, args)
         messages = await self._upload_large(
             account_id, messages, args, ignore_quota=ignore_quota or quota_grace_bytes > 0
         )
@@ -137,6 +142,7 @@ class MessageCalls(BodyCalls, FlagCalls):
             ignore_quota=ignore_quota,
             quota_grace_bytes=quota_grace_bytes,
             cause=change_pb2.ChangeCause.ValueType(cause),
+            replace_message_id=replace_message_id,
         )
         response: delivery_pb2.AppendMessagesResponse = await self._write(request, args)
         return calls.require_level_met(response.served, response.messages)

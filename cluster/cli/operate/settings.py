@@ -16,7 +16,7 @@ from mailraft.cluster.quantities import parse_duration_ms
 from mailraft.node.cold import settings as cold_settings
 from mailraft.node.mailstore.rules import UNDELETE_WINDOW_DEFAULT_MS
 from mailraft.v1 import admin_pb2
-from mailraft.wire import limits
+from mailraft.wire import limits, submissions
 
 app = typer.Typer(
     help="Cluster-wide settings: get, set.", no_args_is_help=True, rich_markup_mode=None
@@ -192,6 +192,20 @@ SETTINGS = (
         str,
         _parse_number,
         zero_word="none",
+    ),
+    ClusterSetting(
+        "send_recipients_per_hour",
+        "hourly sending limit of an account",
+        str,
+        _parse_number,
+        default=submissions.DEFAULT_RECIPIENTS_PER_HOUR,
+    ),
+    ClusterSetting(
+        "send_recipients_per_day",
+        "daily sending limit of an account",
+        str,
+        _parse_number,
+        default=submissions.DEFAULT_RECIPIENTS_PER_DAY,
     ),
     ClusterSetting(
         "cold_after_ms",

@@ -21,6 +21,7 @@ DEFAULTS = admin_pb2.Settings(
 FIELDS = frozenset(each.name for each in admin_pb2.Settings.DESCRIPTOR.fields) - {"etag"}
 _LEVEL_4_FIELDS = frozenset({"default_max_bytes", "default_max_messages", *cold_settings.FIELDS})
 _SPLIT_FIELDS = frozenset({"auto_split", "split_bytes", "split_writes_per_s"})
+_SENDING_FIELDS = frozenset({"send_recipients_per_hour", "send_recipients_per_day"})
 SPLIT_BYTES_MIN = 1024**2
 REPLICAS = frozenset({1, 3, 5, 7})
 CONCURRENT_MOVES_MAX = 64
@@ -57,6 +58,8 @@ def change(transaction: Transaction, command: meta_pb2.MetaCommand, _: int) -> m
         unknown |= set(expiry.SETTINGS.values()).intersection(request.fields)
     if head.feature_level < feature_levels.EARLY_PURGE:
         unknown |= {"purge_when_full"}.intersection(request.fields)
+    if head.feature_level < feature_levels.SUBMISSIONS:
+        unknown |= _SENDING_FIELDS.intersection(request.fields)
     if unknown or not request.fields:
         raise bad_field_error(f"update_mask: {', '.join(sorted(unknown)) or 'empty'}")
     before = build_level_policy(head)

@@ -12,10 +12,11 @@ from mailraft.node.mailstore.accounts.account_change import (
 )
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, limit_reached_error
-from mailraft.node.mailstore.messages import blobs, messages
+from mailraft.node.mailstore.messages import blobs, expunge, messages, selection
 from mailraft.node.mailstore.messages.messages import NewMessageContent
 from mailraft.node.mailstore.splits import ownership
 from mailraft.node.mailstore.transaction import CommandContext
+from mailraft.v1 import error_pb2
 
 
 def deliver(context: CommandContext, command: command_pb2.Command) -> command_pb2.Reply:
@@ -99,6 +100,8 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
     documents.apply_changes(account, command.document_changes)
     reply = command_pb2.Reply(format=rules.FORMAT)
     reply.append.SetInParent()
+    replaced = _select_replaced(account, command)
+    _adjust_usage(account, replaced, -1)
     is_below_quota = account.record.used_bytes < account.record.quota_bytes
     for item in command.items:
         content = NewMessageContent(
@@ -120,8 +123,35 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
             quota_factor=None if command.ignore_quota else 1,
             grace_bytes=command.quota_grace_bytes if is_below_quota else 0,
         )
+    _adjust_usage(account, replaced, 1)
+    # The replaced message goes last, because its successor may need its body and its thread.
+    for each in replaced:
+        expunge.remove_message(account, each)
     reply.state.CopyFrom(account.close())
     return reply
+
+
+def _select_replaced(
+    account: AccountChange, command: command_pb2.Append
+) -> list[selection.SelectedMessage]:
+    """Return the message that an append replaces, if any, or raise MESSAGE_NOT_FOUND."""
+    if not command.HasField("replaced_message"):
+        return []
+    selected = selection.select(account, command_pb2.Selection(messages=[command.replaced_message]))
+    if selected.not_found:
+        raise MailstoreError(
+            error_pb2.ERROR_REASON_MESSAGE_NOT_FOUND, "the message to replace does not exist"
+        )
+    return selected.found
+
+
+def _adjust_usage(
+    account: AccountChange, replaced: list[selection.SelectedMessage], sign: int
+) -> None:
+    """Subtract or add the usage of a replaced message, which the quota check must not count."""
+    for each in replaced:
+        account.record.used_bytes += sign * each.message.size_bytes
+        account.record.used_messages += sign
 
 
 def _resolve_internal_time_ms(

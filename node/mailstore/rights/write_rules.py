@@ -15,6 +15,7 @@ from mailraft.node.mailstore import rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.rights.delegate import (
+    WHOLE_ACCOUNT,
     Delegate,
     get_keyword_right,
     hidden_mailbox_error,
@@ -88,7 +89,13 @@ def _check_append(scope: _WriteScope, command: pb.Append) -> None:
             raise owner_only_error("choose the UID of a message")
     if command.ignore_quota or command.quota_grace_bytes:
         raise owner_only_error("exceed the quota")
-    if not all(each.name.startswith(rights.MOVE_PREFIX) for each in command.document_changes):
+    if command.HasField("replaced_message"):
+        replaced = pb.Selection(messages=[command.replaced_message])
+        _check_expunge(scope, pb.ExpungeMessages(account_id=command.account_id, messages=replaced))
+    if command.is_submission:
+        if not scope.delegate.has(WHOLE_ACCOUNT, rights.SEND_AS):
+            raise rights_missing_error("the principal lacks send_as in this account")
+    elif not all(each.name.startswith(rights.MOVE_PREFIX) for each in command.document_changes):
         raise owner_only_error(f"append with documents outside {rights.MOVE_PREFIX}")
 
 

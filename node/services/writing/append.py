@@ -11,6 +11,7 @@ from mailraft.node.services.writing import documents, internal_time, mutations
 from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, feature_levels, limits, tokens
+from mailraft.wire.submissions import is_submission_document
 
 ITEMS_MAX = limits.APPEND_MESSAGES_MAX
 
@@ -25,11 +26,7 @@ async def AppendMessages(
         raise validate.bad_field_error("messages", f"must contain 1 to {ITEMS_MAX} messages")
     document_changes = documents.parse_changes(request.document_changes, "document_changes")
     replica = mutations.require_leader(request.account_id, call)
-    action = command_pb2.Append(account_id=request.account_id, document_changes=document_changes)
-    if call.node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
-        action.ignore_quota = request.ignore_quota
-    if call.node.cluster.feature_level >= feature_levels.QUOTA_GRACE:
-        action.quota_grace_bytes = request.quota_grace_bytes
+    action = _build_action(request, document_changes, call)
     budget, dictionary = (
         DecompressionBudget(),
         bodies.max_dictionary_for_level(call.node.cluster.feature_level),
@@ -75,6 +72,9 @@ async def AppendMessages(
             fingerprint_parts.append(b"uid %d" % item.uid)
     if document_changes:  # Without them, the fingerprint must be that of earlier releases.
         fingerprint_parts.append(documents.fingerprint_changes(document_changes))
+    if request.replace_message_id:
+        action.replaced_message = validate.parse_message_id(request.replace_message_id)
+        fingerprint_parts.append(b"replace %d" % action.replaced_message)
     fingerprint = mutations.compute_fingerprint("append", *fingerprint_parts)
     result = await mutations.commit_action(
         request, call, "append", action, request_fingerprint=fingerprint, bodies=compressed_bodies
@@ -92,6 +92,22 @@ async def AppendMessages(
         )
         convert.add_memberships(response_message.memberships, stored.memberships)
     return response
+
+
+def _build_action(
+    request: pb.AppendMessagesRequest,
+    document_changes: list[command_pb2.DocumentChange],
+    call: HandlerCall,
+) -> command_pb2.Append:
+    """Return a command without messages, with the options that the feature level allows."""
+    action = command_pb2.Append(account_id=request.account_id, document_changes=document_changes)
+    if call.node.cluster.feature_level >= feature_levels.IGNORE_QUOTA:
+        action.ignore_quota = request.ignore_quota
+    if call.node.cluster.feature_level >= feature_levels.QUOTA_GRACE:
+        action.quota_grace_bytes = request.quota_grace_bytes
+    if document_changes and call.node.cluster.feature_level >= feature_levels.SUBMISSIONS:
+        action.is_submission = all(is_submission_document(each.name) for each in document_changes)
+    return action
 
 
 def _copy_placement(

@@ -356,6 +356,7 @@ class AppendMessagesRequest(_message.Message):
     IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     QUOTA_GRACE_BYTES_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    REPLACE_MESSAGE_ID_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     request_id: _builtins.bytes
     ignore_quota: _builtins.bool
@@ -370,6 +371,11 @@ class AppendMessagesRequest(_message.Message):
     """The cause with which WatchFeed reports the messages: DELIVERED, APPENDED, DRAFT_SAVED, SENT,
     IMPORTED, RENAMED, RESTORED, COPIED or MOVED. The default is APPENDED, which becomes
     DRAFT_SAVED for a draft. Ignored below feature level 6.
+    """
+    replace_message_id: _builtins.str
+    """A message that is expunged atomically with the append, and whose size does not count toward the
+    quota (REPLACE, RFC 8508). If it does not exist, the call fails with MESSAGE_NOT_FOUND. A node
+    older than 0.7.0 ignores this field, so send it only at feature level 6.
     """
     @_builtins.property
     def write_options(self) -> _common_pb2.WriteOptions: ...
@@ -393,10 +399,11 @@ class AppendMessagesRequest(_message.Message):
         ignore_quota: _builtins.bool = ...,
         quota_grace_bytes: _builtins.int = ...,
         cause: _change_pb2.ChangeCause.ValueType = ...,
+        replace_message_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["write_options", b"write_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "document_changes", b"document_changes", "ignore_quota", b"ignore_quota", "messages", b"messages", "quota_grace_bytes", b"quota_grace_bytes", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "document_changes", b"document_changes", "ignore_quota", b"ignore_quota", "messages", b"messages", "quota_grace_bytes", b"quota_grace_bytes", "replace_message_id", b"replace_message_id", "request_id", b"request_id", "write_options", b"write_options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

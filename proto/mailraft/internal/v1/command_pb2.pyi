@@ -1203,12 +1203,18 @@ class Append(_message.Message):
     IGNORE_QUOTA_FIELD_NUMBER: _builtins.int
     QUOTA_GRACE_BYTES_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    REPLACED_MESSAGE_FIELD_NUMBER: _builtins.int
+    IS_SUBMISSION_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     ignore_quota: _builtins.bool
     quota_grace_bytes: _builtins.int
     """See AppendMessagesRequest.quota_grace_bytes."""
     cause: _builtins.int
     """A value of mailraft.v1.ChangeCause. 0 means APPENDED."""
+    replaced_message: _builtins.int
+    """See AppendMessagesRequest.replace_message_id."""
+    is_submission: _builtins.bool
+    """The document changes are those of a submission, which a delegate with send-as may make."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppendItem]: ...
     @_builtins.property
@@ -1227,12 +1233,16 @@ class Append(_message.Message):
         ignore_quota: _builtins.bool = ...,
         quota_grace_bytes: _builtins.int = ...,
         cause: _builtins.int = ...,
+        replaced_message: _builtins.int | None = ...,
+        is_submission: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["if_in_state", b"if_in_state"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_message", b"_replaced_message", "if_in_state", b"if_in_state", "replaced_message", b"replaced_message"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "cause", b"cause", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "items", b"items", "quota_grace_bytes", b"quota_grace_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_message", b"_replaced_message", "account_id", b"account_id", "cause", b"cause", "document_changes", b"document_changes", "if_in_state", b"if_in_state", "ignore_quota", b"ignore_quota", "is_submission", b"is_submission", "items", b"items", "quota_grace_bytes", b"quota_grace_bytes", "replaced_message", b"replaced_message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__replaced_message: _TypeAlias = _typing.Literal["replaced_message"]  # noqa: Y015
+    _WhichOneofArgType__replaced_message: _TypeAlias = _typing.Literal["_replaced_message", b"_replaced_message"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replaced_message) -> _WhichOneofReturnType__replaced_message | None: ...
 
 Global___Append: _TypeAlias = Append  # noqa: Y015
 
