@@ -1,0 +1,291 @@
+"""Accepts a message for sending.
+
+One append stores the Sent copy, the record, the queue entry and the counts, and expunges the draft.
+It requires that the record is absent, so at most one attempt of a request takes effect. Every other
+attempt finds that record, whichever error it meets first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+from weakref import WeakValueDictionary
+
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.conflicts import retry_on_conflict
+from mailraft.accounts.domains.suspension import DomainSuspendedError
+from mailraft.accounts.queue.entries import (
+    CHUNK_BYTES,
+    LOCAL_SUBMIT_KIND,
+    SUBMIT_KIND,
+    EntryRef,
+    now_ms,
+)
+from mailraft.accounts.submissions import history, records, status
+from mailraft.accounts.submissions.access import AccountAccess
+from mailraft.accounts.submissions.attachments import collect_chunks
+from mailraft.accounts.submissions.composing import compose
+from mailraft.accounts.submissions.copies import mark_original
+from mailraft.accounts.submissions.drafts import check_is_draft, find_authorship
+from mailraft.accounts.submissions.limits import DAY_MS, USAGE_DOCUMENT, SendingLimits, SendingUsage
+from mailraft.accounts.submissions.local_recipients import refuse_remote_recipients
+from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_message
+from mailraft.accounts.submissions.queueing import prepare_entry
+from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
+from mailraft.accounts.submissions.senders import SenderRules
+from mailraft.client import (
+    AsyncClient,
+    Consistency,
+    DocumentChange,
+    MailboxRole,
+    PutDocument,
+    errors,
+)
+from mailraft.client.documents import build_changes
+from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
+from mailraft.v1 import submission_pb2 as pb
+from mailraft.v1.compose_pb2 import MessageFields
+from mailraft.wire.request_ids import check_request_id
+from mailraft.wire.submissions import LIMITS_DOCUMENT
+
+SCHEDULE_MAX_DAYS: Final = 366
+_YEAR_2000_MS: Final = 946_684_800_000
+_DATE_TOLERANCE_MS: Final = 300_000
+
+
+class Submitter:
+    """Accepts the submissions of one gateway.
+
+    `notify` receives each new queue entry with its scheduled time, which is 0 for immediate mail.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        resolver: AddressResolver,
+        notify: Callable[[EntryRef, int], None],
+        *,
+        has_relay: bool,
+    ) -> None:
+        self._client = client
+        self._resolver = resolver
+        self._notify = notify
+        self._has_relay = has_relay
+        # The submissions of an account take turns, because they would conflict on its counts.
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def send(self, request: pb.SendMessageRequest) -> pb.SendMessageResponse:
+        """Accept a message, or return the submission that an earlier attempt has created."""
+        _check_request(request)
+        access = await AccountAccess.open(self._client, request.account_id, request.write_options)
+        await access.check_in_use()
+        if request.ByteSize() > CHUNK_BYTES:
+            fingerprint = await asyncio.to_thread(_compute_fingerprint, request)
+        else:
+            fingerprint = _compute_fingerprint(request)
+        if repeated := await self._find_accepted(access, request, fingerprint):
+            return repeated
+        try:
+            return await self._accept(access, request, fingerprint)
+        except errors.CommitUnknownError:
+            raise
+        except errors.MailraftError:
+            # A concurrent attempt may have expunged the draft, or have used up a limit.
+            if repeated := await self._find_accepted(access, request, fingerprint):
+                return repeated
+            raise
+
+    async def _find_accepted(
+        self, access: AccountAccess, request: pb.SendMessageRequest, fingerprint: str
+    ) -> pb.SendMessageResponse | None:
+        """Answer a retry, and repeat the steps before which an earlier attempt may have died."""
+        submission_id = records.derive_submission_id(request.request_id)
+        stored = await status.read_submission(access, submission_id)
+        if stored is None:
+            return None
+        record = stored.record
+        if record.fingerprint != fingerprint or not await status.is_visible(access, record):
+            raise errors.RequestIdReusedError
+        if stored.ref is not None:
+            self._notify(stored.ref, record.send_at_ms)
+        submission = await status.describe(access, record)
+        if submission.message_id and not record.has_state(RecipientState.CANCELLED):
+            # After a rename, the ID of the original in the request can name another message.
+            await mark_original(access, request.request_id, submission.message_id, MessageFields())
+        served = access.describe_repetition(await access.build_write_options(request.write_options))
+        return pb.SendMessageResponse(
+            state=access.latest_state, served=served, submission=submission
+        )
+
+    async def _accept(
+        self, access: AccountAccess, request: pb.SendMessageRequest, fingerprint: str
+    ) -> pb.SendMessageResponse:
+        if not await access.has_send_as():
+            raise errors.SenderNotAllowedError("the principal lacks send_as in this account")
+        await access.require_insert(MailboxRole.SENT)
+        may_read_copy = await access.has_right(MailboxRole.SENT, "r")
+        send_at_ms = request.send_time_ms if request.send_time_ms > now_ms() else 0
+        message = await self._prepare(access, request, send_at_ms)
+        delegate = access.delegate or common_pb2.Principal()
+        record = SubmissionRecord(
+            submission_id=records.derive_submission_id(request.request_id),
+            sender=message.sender,
+            recipients=tuple(map(RecipientRecord, message.recipients)),
+            authors=message.authors,
+            fingerprint=fingerprint,
+            message_id=message.message_id,
+            created_ms=now_ms(),
+            send_at_ms=send_at_ms,
+            delegate_id=delegate.account_id,
+            delegate_incarnation=delegate.incarnation,
+        )
+        try:
+            await SenderRules(access.store, self._resolver).check_record(access.account_id, record)
+        except DomainSuspendedError:
+            raise errors.SenderNotAllowedError("the sender's domain is suspended") from None
+        if not self._has_relay:
+            record = await refuse_remote_recipients(self._client, self._resolver, record)
+        response = await self._store(access, request, record, message)
+        copy = response.messages[0]
+        if message.has_parent or request.fields.HasField("original"):
+            await mark_original(access, request.request_id, copy.message_id, request.fields)
+        submission = status.format_record(record)
+        if may_read_copy:
+            submission.message_id = copy.message_id
+            submission.thread_id = copy.thread_id
+        return pb.SendMessageResponse(
+            state=access.latest_state, served=response.served, submission=submission
+        )
+
+    async def _prepare(
+        self, access: AccountAccess, request: pb.SendMessageRequest, send_at_ms: int
+    ) -> PreparedMessage:
+        """Compose or read the message of a request, with the rights of its principal."""
+        date_ms = int.from_bytes(request.request_id[:6])
+        history.check_request_time(date_ms)
+        # With the time of the request ID, concurrent attempts produce the same bytes.
+        if abs(now_ms() - date_ms) > _DATE_TOLERANCE_MS:
+            date_ms = now_ms()
+        authorship = await find_authorship(access, self._resolver, request, send_at_ms or date_ms)
+        for field in ("draft_id", "replace_draft_id"):
+            if draft_id := getattr(request, field):
+                await check_is_draft(access, draft_id, field)
+        if request.HasField("fields"):
+            raw = await compose(access.mail, access.account_id, request.fields, authorship)
+        elif request.HasField("raw"):
+            raw = request.raw
+        else:
+            chunks = access.mail.download(
+                access.account_id,
+                request.draft_id,
+                blob_id=request.blob_id,
+                consistency=Consistency.LEASE,
+            )
+            raw = await collect_chunks(chunks, ())
+        is_redated = bool(send_at_ms or request.draft_id)
+        return await asyncio.to_thread(
+            prepare_message, raw, request, authorship, is_redated=is_redated
+        )
+
+    async def _store(
+        self,
+        access: AccountAccess,
+        request: pb.SendMessageRequest,
+        record: SubmissionRecord,
+        message: PreparedMessage,
+    ) -> delivery_pb2.AppendMessagesResponse:
+        if len(message.copy) > CHUNK_BYTES:
+            await _check_limits(access, record)  # A refusal should not leave an upload behind.
+        draft_id = request.draft_id or request.replace_draft_id
+        item = await access.build_item(
+            message.copy, request.request_id, is_replacement=bool(draft_id)
+        )
+        item.keywords.append("$seen")
+        item.internal_time_ms = record.created_ms
+        append = delivery_pb2.AppendMessagesRequest(
+            account_id=access.account_id,
+            request_id=request.request_id,
+            write_options=await access.build_write_options(request.write_options),
+            messages=[item],
+            cause=change_pb2.CHANGE_CAUSE_SENT,
+            replace_message_id=draft_id,
+        )
+        kind = SUBMIT_KIND if self._has_relay else LOCAL_SUBMIT_KIND
+        ref = EntryRef(access.account_id, access.account.incarnation, kind, record.submission_id)
+        changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
+        changes += await prepare_entry(access.store, ref, record, message)
+        commit = partial(_commit, access, record, append, changes)
+        async with self._locks.setdefault(access.account_id, asyncio.Lock()):
+            try:
+                response = await retry_on_conflict("the count of sent mail", commit)
+            except errors.LimitReachedError as error:
+                collection = error.metadata.get("collection")
+                if f"{collection}/" not in (records.RECORDS_PREFIX, records.INDEX_PREFIX):
+                    raise
+                await history.remove_oldest(access.store, access.account_id)
+                response = await retry_on_conflict("the count of sent mail", commit)
+        self._notify(ref, record.send_at_ms)
+        return response
+
+
+async def _commit(
+    access: AccountAccess,
+    record: SubmissionRecord,
+    append: delivery_pb2.AppendMessagesRequest,
+    changes: Sequence[DocumentChange],
+) -> delivery_pb2.AppendMessagesResponse:
+    """Make the write that accepts a submission. Raises EtagMismatchError if the counts changed."""
+    counts = await _check_limits(access, record)
+    del append.document_changes[:]
+    append.document_changes.extend(build_changes([*changes, counts]))
+    try:
+        return await access.append(access.mail, append, MailboxRole.SENT)
+    except errors.EtagMismatchError as error:
+        if error.metadata.get("document") == USAGE_DOCUMENT:
+            raise
+        raise errors.OverloadedError("another attempt of this request is in progress") from None
+
+
+async def _check_limits(access: AccountAccess, record: SubmissionRecord) -> PutDocument:
+    """Check that an account may accept a new submission, and return the change that counts it."""
+    names = [USAGE_DOCUMENT, LIMITS_DOCUMENT, history.FLOOR_DOCUMENT]
+    policy = (await access.store.cluster_map()).policy
+    found = await access.store.get_documents(
+        access.account_id, names, consistency=Consistency.LEASE
+    )
+    request_ms = records.get_request_time_ms(record.submission_id)
+    history.check_floor(access.account, found.get(history.FLOOR_DOCUMENT), request_ms)
+    recipients = len(record.list_pending())
+    usage = SendingUsage(found.get(USAGE_DOCUMENT), now_ms())
+    usage.check(SendingLimits.decode(found.get(LIMITS_DOCUMENT)).resolve(policy), recipients)
+    return usage.build_put(recipients)
+
+
+def _check_request(request: pb.SendMessageRequest) -> None:
+    check_request_id(request.request_id)
+    problems = {}
+    source = request.WhichOneof("source")
+    if source is None:
+        problems["source"] = "one of fields, raw, blob_id and draft_id must be set"
+    elif not getattr(request, source):
+        problems[source] = "must not be empty"
+    if request.draft_id and request.replace_draft_id:
+        problems["replace_draft_id"] = "cannot be combined with draft_id"
+    if request.send_time_ms and request.send_time_ms < _YEAR_2000_MS:
+        problems["send_time_ms"] = "must be 0 or a time in milliseconds since 1970, not in seconds"
+    if request.send_time_ms > now_ms() + SCHEDULE_MAX_DAYS * DAY_MS:
+        problems["send_time_ms"] = f"must be at most {SCHEDULE_MAX_DAYS} days ahead"
+    if problems:
+        raise errors.BadFieldError(fields=problems)
+
+
+def _compute_fingerprint(request: pb.SendMessageRequest) -> str:
+    """Return a hash of what a request sends. A retry may have other options or a new account ID."""
+    content = pb.SendMessageRequest()
+    content.CopyFrom(request)
+    content.ClearField("account_id")
+    content.ClearField("write_options")
+    return hashlib.sha256(content.SerializeToString(deterministic=True)).hexdigest()

@@ -1,0 +1,98 @@
+"""Refuses the request IDs of which an account cannot know whether they were used.
+
+A missing record normally proves that a request is new. That does not hold for a request from before
+a restore, nor once the oldest records have been removed early. The floor is the latest time of a
+request ID for which that proof is lacking.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from mailraft.accounts.conflicts import retry_on_conflict
+from mailraft.accounts.document_batches import write_in_batches
+from mailraft.accounts.queue.entries import now_ms
+from mailraft.accounts.submissions import records
+from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument, errors
+from mailraft.v1.account_pb2 import Account
+from mailraft.v1.document_pb2 import Document
+from mailraft.wire import limits, submissions, tokens
+
+FLOOR_DOCUMENT: Final = f"{submissions.PREFIX}floor"
+REMOVED_RECORDS_MAX: Final = 1_000
+
+
+def check_request_time(request_ms: int) -> None:
+    """Refuse a request ID that is far from this process's time, as a shard does with its own.
+
+    A gateway with a wrong clock would otherwise misdate the mail, or release it at the wrong time.
+    """
+    age_ms = now_ms() - request_ms
+    if age_ms > limits.REQUEST_ID_WINDOW_MS:
+        raise errors.RequestIdTooOldError(
+            "the request_id is more than 7 days old by the gateway's clock",
+            metadata={"window_ms": str(limits.REQUEST_ID_WINDOW_MS)},
+        )
+    if -age_ms > limits.REQUEST_ID_FUTURE_MS:
+        problem = "is more than 10 minutes ahead of the gateway's clock"
+        raise errors.BadFieldError(fields={"request_id": problem})
+
+
+def check_floor(account: Account, floor: Document | None, request_ms: int) -> None:
+    """Raise RequestIdTooOldError if a request that has no record may have been sent."""
+    floor_ms = int(floor.content) if floor else 0
+    restore_epoch, _ = tokens.decode_incarnation(account.incarnation)
+    if restore_epoch:  # This also covers the time until the restore has written the records.
+        floor_ms = max(floor_ms, account.created_time_ms)
+    if request_ms <= floor_ms:
+        raise errors.RequestIdTooOldError(
+            "the request_id is from before a restore of the account, or from before its oldest "
+            "submission, so it is unknown whether this message has been sent"
+        )
+
+
+async def raise_floor(client: AsyncClient, account_id: str, floor_ms: int) -> None:
+    """Make an account refuse the unknown request IDs up to a time."""
+
+    async def attempt() -> None:
+        found = await client.get_documents(
+            account_id, [FLOOR_DOCUMENT], consistency=Consistency.LINEARIZABLE
+        )
+        stored = found.get(FLOOR_DOCUMENT)
+        if stored is None or int(stored.content) < floor_ms:
+            etag = stored.etag if stored else None
+            put = PutDocument(FLOOR_DOCUMENT, b"%d" % floor_ms, if_etag=etag, if_absent=not etag)
+            await client.write_documents(account_id, [put])
+
+    await retry_on_conflict("the list of submissions", attempt)
+
+
+async def remove_oldest(client: AsyncClient, account_id: str) -> None:
+    """Make space in a full collection by removing the oldest finished submissions."""
+    oldest: deque[str] = deque(maxlen=REMOVED_RECORDS_MAX)
+    async for document in client.list_documents(
+        account_id, records.RECORDS_PREFIX, page_size=limits.PAGE_SIZE_MAX
+    ):
+        if document.expire_time_ms:  # A pending record has no expiry time.
+            oldest.append(document.name)
+    if not oldest:
+        return
+    newest_id = oldest[0].removeprefix(records.RECORDS_PREFIX)
+    await raise_floor(client, account_id, records.get_request_time_ms(newest_id))
+    names = list(oldest)
+    for start in range(0, len(names), limits.PAGE_SIZE_DEFAULT):
+        await _remove(client, account_id, names[start : start + limits.PAGE_SIZE_DEFAULT])
+
+
+async def _remove(client: AsyncClient, account_id: str, names: list[str]) -> None:
+    found = await client.get_documents(account_id, names)
+    removed = [records.decode_record(each) for each in found.values()]
+    ids = {each.submission_id.encode() for each in removed}
+    index_names = {records.format_index_name(each.message_id) for each in removed}
+    index = await client.get_documents(account_id, sorted(index_names))
+    # A later submission with the same Message-ID keeps its document in the index.
+    documents = [each for each in index.values() if each.content in ids]
+    documents += found.values()
+    changes = [DeleteDocument(each.name, if_etag=each.etag) for each in documents]
+    await write_in_batches(client, account_id, changes)

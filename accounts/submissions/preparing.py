@@ -1,0 +1,200 @@
+"""Completes the header of a submitted message, and derives its envelope (RFC 6409 section 8)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from mailraft.accounts.submissions.attachments import check_size
+from mailraft.accounts.submissions.composing import ADDRESS_MAX_BYTES, Authorship, make_message_id
+from mailraft.mime.compose import submitted
+from mailraft.mime.compose.body import normalize_lines
+from mailraft.mime.compose.header import (
+    LINE_MAX_BYTES,
+    MESSAGE_ID,
+    ComposeError,
+    format_date,
+    format_field,
+    has_long_line,
+)
+from mailraft.mime.raw_fields import locate_fields
+from mailraft.v1.submission_pb2 import SendMessageRequest
+from mailraft.wire import errors
+from mailraft.wire.addresses import MailAddress, fold
+
+RECIPIENTS_MAX: Final = 1_000
+AUTHORS_MAX: Final = 8
+_AUTHOR_FIELDS: Final = ("from", "sender", "resent-from", "resent-sender")
+_RECIPIENT_FIELDS: Final = ("to", "cc", "bcc")
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedMessage:
+    """A message with its envelope. `copy` is stored in Sent, and `payload` is transmitted."""
+
+    copy: bytes
+    payload: bytes
+    payload_sha256: str
+    message_id: str
+    sender: str
+    authors: tuple[str, ...]
+    recipients: tuple[str, ...]
+    has_parent: bool  # The header refers to an earlier message.
+
+
+def prepare_message(
+    raw: bytes, request: SendMessageRequest, authorship: Authorship, *, is_redated: bool
+) -> PreparedMessage:
+    """Return a message as it is stored and sent. Raises BadFieldError or MessageTooLargeError."""
+    check_size(len(raw))
+    try:
+        return _prepare(raw, request, authorship, is_redated=is_redated)
+    except ComposeError as error:
+        if error.field in request.DESCRIPTOR.fields_by_name:
+            raise errors.BadFieldError(fields={error.field: error.problem}) from None
+        source = str(request.WhichOneof("source"))
+        raise errors.BadFieldError(fields={source: str(error)}) from None
+
+
+def _prepare(
+    raw: bytes, request: SendMessageRequest, authorship: Authorship, *, is_redated: bool
+) -> PreparedMessage:
+    header, body = submitted.split_message(raw)
+    if b"\0" in body:
+        raise ComposeError("the body", "has a NUL, which SMTP cannot transport; use base64")
+    # Only the final delivery adds Return-Path (RFC 5321 section 4.4).
+    header = submitted.remove_fields(header, ["return-path"])
+    if is_redated:
+        header = submitted.remove_fields(header, ["date"])
+    header = _add_missing(header, "From", authorship.address)
+    header = _add_missing(header, "Date", format_date(authorship.time_s))
+    authors = _list_authors(header)
+    new_id = make_message_id(request.account_id, authorship.request_id, authors[0])
+    header = _add_missing(header, "Message-ID", new_id)
+    sender, recipients = _derive_envelope(header, request)
+    copy = header + b"\r\n" + (normalize_lines(body) if body else b"")
+    check_size(len(copy))
+    if has_long_line(copy):
+        problem = f"has a line of more than {LINE_MAX_BYTES} bytes; fold it or use quoted-printable"
+        raise ComposeError("the message", problem)
+    payload = submitted.remove_bcc(copy)
+    return PreparedMessage(
+        copy=copy,
+        payload=payload,
+        payload_sha256=hashlib.sha256(payload).hexdigest(),
+        message_id=_parse_message_id(header),
+        sender=sender,
+        authors=authors,
+        recipients=recipients,
+        has_parent=any(
+            submitted.list_values(header, each) for each in ("in-reply-to", "references")
+        ),
+    )
+
+
+def _add_missing(header: bytes, name: str, value: str) -> bytes:
+    if any(submitted.list_values(header, name)):
+        return header
+    return submitted.remove_fields(header, [name]) + format_field(name, value)
+
+
+def _parse_message_id(header: bytes) -> str:
+    value = next(filter(None, submitted.list_values(header, "message-id")))
+    bare = value.partition(">")[0].rpartition("<")[2]
+    if not MESSAGE_ID.fullmatch(bare):
+        raise ComposeError("the field Message-ID", "must have the form <id@domain>")
+    return f"<{bare}>"
+
+
+def _list_authors(header: bytes) -> tuple[str, ...]:
+    """Return the addresses of all originator fields, any of which a mail program may display."""
+    for name in _AUTHOR_FIELDS:
+        field = f"the field {name.title()}"
+        for value in submitted.list_values(header, name):
+            addresses = submitted.parse_address_list(field, value)
+            # The relay would append a domain that has not been checked.
+            if not addresses or not all(
+                MailAddress.parse(each.address).domain for each in addresses
+            ):
+                raise ComposeError(field, "must have an address with a domain")
+    authors = _list_addresses(header, _AUTHOR_FIELDS)
+    if len(authors) > AUTHORS_MAX:
+        raise ComposeError("the header", f"must name at most {AUTHORS_MAX} senders")
+    return authors
+
+
+def _derive_envelope(header: bytes, request: SendMessageRequest) -> tuple[str, tuple[str, ...]]:
+    resent = _get_newest_resent_block(header)
+    if request.mail_from:
+        sender = _parse_envelope_address("mail_from", request.mail_from)
+    else:
+        senders = _list_addresses(resent, ("resent-sender", "resent-from"))
+        sender = (senders or _list_addresses(header, ("sender", "from")))[0]
+    if len(request.rcpt_to) > RECIPIENTS_MAX:
+        raise ComposeError("rcpt_to", f"must have at most {RECIPIENTS_MAX} addresses")
+    if request.rcpt_to:
+        recipients = tuple(_parse_envelope_address("rcpt_to", each) for each in request.rcpt_to)
+    elif resent:
+        recipients = _list_addresses(resent, [f"resent-{each}" for each in _RECIPIENT_FIELDS])
+    else:
+        recipients = _list_addresses(header, _RECIPIENT_FIELDS)
+    domain = MailAddress.parse(sender).domain
+    if not domain:
+        raise ComposeError("mail_from", "must have a domain")
+    recipients = _deduplicate(
+        each if MailAddress.parse(each).domain else _normalize("a recipient", f"{each}@{domain}")
+        for each in recipients
+    )
+    if not 1 <= len(recipients) <= RECIPIENTS_MAX:
+        problem = f"must have 1 to {RECIPIENTS_MAX} recipients, but has {len(recipients)}"
+        raise ComposeError("the message", problem)
+    return sender, recipients
+
+
+def _get_newest_resent_block(header: bytes) -> bytes:
+    """Return the first run of Resent- fields, as earlier recipients must not get the mail again."""
+    block: dict[bytes, bytes] = {}
+    for name, start, end in locate_fields(header):
+        if name.startswith(b"resent-") and name not in block:
+            block[name] = header[start:end]
+        elif block:
+            break
+    return b"".join(block.values())
+
+
+def _list_addresses(header: bytes, names: Iterable[str]) -> tuple[str, ...]:
+    return _deduplicate(
+        _normalize(f"the field {name.title()}", each.address)
+        for name in names
+        for each in submitted.list_addresses(header, name)
+    )
+
+
+def _parse_envelope_address(field: str, text: str) -> str:
+    addresses = submitted.parse_address_list(field, text)
+    if len(addresses) != 1:
+        raise ComposeError(field, f"has {text[:100]!r}, which is not one address")
+    return _normalize(field, addresses[0].address)
+
+
+def _normalize(field: str, address: str) -> str:
+    """Return an address in the form that is safe in an SMTP command."""
+    try:
+        quoted = MailAddress.parse(address).with_ascii_domain().to_quoted()
+        size_bytes = len(quoted.encode())
+    except ValueError as error:
+        raise ComposeError(field, f"has the address {address[:100]!r}, in which {error}") from None
+    if size_bytes > ADDRESS_MAX_BYTES:
+        raise ComposeError(field, f"has an address of more than {ADDRESS_MAX_BYTES} bytes")
+    return quoted
+
+
+def _deduplicate(addresses: Iterable[str]) -> tuple[str, ...]:
+    """Keep the first spelling of each address. The case of a local part can matter (RFC 5321)."""
+    first: dict[tuple[str, str], str] = {}
+    for each in addresses:
+        parsed = MailAddress.parse(each)
+        first.setdefault((parsed.local_part, fold(parsed.domain)), each)
+    return tuple(first.values())

@@ -1,0 +1,68 @@
+"""Decides from which addresses an account may send, with the rules of Postfix's `senders` map."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from mailraft.accounts.addresses.directory import UnusableNameError
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.domains.suspension import DomainSuspendedError
+from mailraft.accounts.renaming.intents import read_account
+from mailraft.accounts.shares.senders import list_delegated_senders
+from mailraft.accounts.submissions.records import SubmissionRecord
+from mailraft.client import AsyncClient, errors
+from mailraft.wire.addresses import MailAddress
+
+FALLBACK_DOMAIN: Final = "localhost"
+
+
+class SenderRules:
+    """Checks the sender of a submission, both when it is accepted and when it is released."""
+
+    def __init__(self, client: AsyncClient, resolver: AddressResolver) -> None:
+        self._client = client
+        self._resolver = resolver
+
+    async def find_own_address(self, account_id: str) -> str:
+        """Return the address that an account's mail has by default."""
+        table = await self._resolver.read_table()
+        domain = table.get_home_domain(account_id) or FALLBACK_DOMAIN
+        try:
+            return MailAddress(MailAddress.parse(account_id).local_part, domain).to_quoted()
+        except ValueError:
+            return ""  # The ID is not an address, so the message must name an alias.
+
+    async def check_record(self, account_id: str, record: SubmissionRecord) -> None:
+        """Raise SenderNotAllowedError or DomainSuspendedError unless a submission may be sent."""
+        table = await self._resolver.read_table()
+        users = {await self._find_enabled(account_id)}
+        if record.delegate_id:
+            # Otherwise a delegate would inherit the send-as rights that the account has elsewhere.
+            users.add(await self._find_enabled(record.delegate_id))
+        list_delegates = partial(list_delegated_senders, self._client)
+        addresses = dict.fromkeys((*record.authors, record.sender))
+        for address in addresses:
+            try:
+                senders = await self._resolver.find_senders(address, list_delegates)
+            except UnusableNameError:
+                senders = []
+            if refused := users.difference(senders):
+                raise errors.SenderNotAllowedError(
+                    f"{min(refused)} may not send from <{address}>, which is neither one of its "
+                    "addresses nor one for which it has send-as"
+                )
+        domains = (MailAddress.parse(each).domain for each in addresses)
+        if any(map(table.is_suspended, domains)) or any(map(table.is_account_suspended, users)):
+            raise DomainSuspendedError
+
+    async def _find_enabled(self, name: str) -> str:
+        """Return the current ID of an account that may have been renamed since it sent the mail."""
+        account = await read_account(self._client, name)
+        if account is None and (new_name := await self._resolver.find_login_account(name)):
+            account = await read_account(self._client, new_name)
+        if account is None:
+            raise errors.SenderNotAllowedError(f"the account {name} no longer exists")
+        if account.disabled:
+            raise errors.SenderNotAllowedError(f"the account {name} is disabled")
+        return account.account_id

@@ -1,0 +1,131 @@
+"""The methods of AsyncClient that send mail and save drafts. They need a gateway."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from datetime import datetime
+from typing import Unpack
+
+from mailraft.client import calls
+from mailraft.client.aio.base import ClientBase
+from mailraft.client.composing import ComposeArgs, build_fields, choose_deadline_s
+from mailraft.client.options import ReadArgs, WriteArgs
+from mailraft.v1 import submission_pb2 as pb
+
+
+class SubmissionCalls(ClientBase):
+    """The part of the client API that sends mail."""
+
+    async def send(
+        self,
+        account_id: str,
+        raw: bytes | None = None,
+        *,
+        blob_id: str | None = None,
+        draft_id: str | None = None,
+        mail_from: str = "",
+        rcpt_to: Sequence[str] = (),
+        send_at: datetime | None = None,
+        **args: Unpack[ComposeArgs],
+    ) -> pb.Submission:
+        """Store a message in Sent, queue it, and return its submission.
+
+        The message is one of `raw`, an uploaded `blob_id`, a `draft_id`, or keywords such as `to`,
+        `subject` and `text`. `mail_from` and `rcpt_to` override the envelope that the header
+        implies. `send_at` schedules the message, and is taken as local time if it is naive.
+
+        Raises SenderNotAllowedError, RateLimitedError, RelayNotConfiguredError or OverQuotaError.
+        """
+        fields = build_fields(args)
+        if sum(each is not None for each in (raw, blob_id, draft_id, fields)) != 1:
+            raise ValueError("pass exactly one of raw, blob_id, draft_id and fields such as `to`")
+        request = pb.SendMessageRequest(
+            account_id=account_id,
+            fields=fields,
+            mail_from=mail_from,
+            rcpt_to=calls.require_list(rcpt_to, "rcpt_to"),
+            send_time_ms=calls.to_time_ms(send_at),
+            replace_draft_id=args.get("replace_draft_id", ""),
+        )
+        if raw is not None:
+            request.raw = raw
+        elif blob_id is not None:
+            request.blob_id = blob_id
+        elif draft_id is not None:
+            request.draft_id = draft_id
+        args.setdefault("deadline_s", choose_deadline_s(request, self._settings.deadline_s))
+        response: pb.SendMessageResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response.submission)
+
+    async def save_draft(self, account_id: str, **args: Unpack[ComposeArgs]) -> str:
+        """Compose a message, store it in Drafts, and return its id.
+
+        Raises MessageNotFoundError if `replace_draft_id` has been sent or replaced meanwhile.
+        """
+        request = pb.SaveDraftRequest(
+            account_id=account_id,
+            fields=build_fields(args),
+            replace_draft_id=args.get("replace_draft_id", ""),
+        )
+        args.setdefault("deadline_s", choose_deadline_s(request, self._settings.deadline_s))
+        response: pb.SaveDraftResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response.draft_id)
+
+    async def get_submission(
+        self,
+        account_id: str,
+        submission_id: str = "",
+        *,
+        message_id: str = "",
+        **args: Unpack[ReadArgs],
+    ) -> pb.Submission:
+        """Return a submission by its id or by that of its Sent copy, with each recipient's status.
+
+        Raises SubmissionNotFoundError.
+        """
+        if bool(submission_id) == bool(message_id):
+            raise ValueError("pass exactly one of submission_id and message_id")
+        request = pb.GetSubmissionRequest(account_id=account_id, submission_id=submission_id)
+        if message_id:
+            request.message_id = message_id
+        response: pb.GetSubmissionResponse = await self._read(request, args)
+        return response.submission
+
+    async def list_submissions(
+        self,
+        account_id: str,
+        *,
+        states: Sequence[int] = (),
+        page_size: int = 0,
+        **args: Unpack[ReadArgs],
+    ) -> AsyncGenerator[pb.Submission, None]:
+        """Yield the submissions of an account, newest first.
+
+        `states` selects those that have a recipient with one of these values of RecipientState.
+        `deadline_s` applies to each page.
+        """
+        page_token = ""
+        while True:
+            request = pb.ListSubmissionsRequest(
+                account_id=account_id,
+                states=[pb.RecipientState.ValueType(each) for each in states],
+                page_size=page_size,
+                page_token=page_token,
+            )
+            response: pb.ListSubmissionsResponse = await self._read(request, args)
+            for submission in response.submissions:
+                yield submission
+            page_token = response.next_page_token
+            if not page_token:
+                return
+
+    async def cancel_submission(
+        self, account_id: str, submission_id: str, **args: Unpack[WriteArgs]
+    ) -> pb.Submission:
+        """Cancel a submission, whose `message_id` then names a draft instead of the Sent copy.
+
+        Raises SubmissionStartedError once its transmission has been attempted.
+        """
+        request = pb.CancelSubmissionRequest(account_id=account_id, submission_id=submission_id)
+        response: pb.CancelSubmissionResponse = await self._write(request, args)
+        return calls.require_level_met(response.served, response.submission)
