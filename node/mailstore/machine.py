@@ -151,6 +151,7 @@ def _run_command(txn: Transaction, index: int, command: command_pb2.Command) -> 
         window_ms,
         step,
         cause=derive_cause(command),
+        merge_threads=command.merge_threads,
     )
     try:
         reply = _handle(context, command)

@@ -36,7 +36,16 @@ _FIRST = itemgetter(0)
 class Transaction:
     """A View that buffers the writes of one log entry on top of another view."""
 
-    __slots__ = ("_bodies", "_committed", "_ranges", "_savepoint", "_view", "_writes", "fork")
+    __slots__ = (
+        "_bodies",
+        "_committed",
+        "_ranges",
+        "_savepoint",
+        "_view",
+        "_writes",
+        "fork",
+        "merge_work",
+    )
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -47,6 +56,7 @@ class Transaction:
         self._bodies: tuple[DeleteBody | RestoreBody, ...] = ()
         self._savepoint: tuple[Any, ...] | None = None  # The state that rollback() restores.
         self.fork: CommitFork | None = None  # A rollback does not reset this.
+        self.merge_work = 0  # The work spent on merging threads, even if it was rolled back.
 
     # ---- Reading ---------------------------------------------------------------------------------
 
@@ -244,3 +254,4 @@ class CommandContext(NamedTuple):
     step_messages: int  # The maximum number of messages that one maintenance step processes.
     delegate: Delegate | None = None  # The rights to which the command is limited.
     cause: int = 0  # The mailraft.v1.ChangeCause with which the feed records the changes.
+    merge_threads: bool = False  # A message that refers to several threads merges them.

@@ -197,10 +197,10 @@ def test_threads_follow_message_ids(mail: Driver, alice: str) -> None:
     assert [one.thread for one in mail.messages(alice, "1")] == ["1", "2", "1", "4", "4"]
 
 
-def test_the_nearest_reference_decides_the_thread(mail: Driver, alice: str) -> None:
-    """A message that references two threads joins the nearest one and does not merge them."""
+def test_a_message_that_links_threads_merges_them(mail: Driver, alice: str) -> None:
+    """A message that references two threads of equal size merges them into the older one."""
     mail.run(Deliver(b"one", (CallRecipient(alice),), message_id="one@x"))
     mail.run(Deliver(b"two", (CallRecipient(alice),), message_id="two@x"))
     both = ("one@x", "two@x")
     mail.run(Deliver(b"both", (CallRecipient(alice),), message_id="both@x", references=both))
-    assert [one.thread for one in mail.messages(alice, "1")] == ["1", "2", "2"]
+    assert [one.thread for one in mail.messages(alice, "1")] == ["1", "1", "1"]

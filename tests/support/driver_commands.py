@@ -20,6 +20,7 @@ def build_proposal(call: d.Call, now_ms: int, validity: Validity) -> Proposal:
     command = command_pb2.Command(
         time_ms=now_ms, request_id=call.request, fingerprint=_fingerprint(call)
     )
+    command.merge_threads = isinstance(call, d.Deliver | d.Append | d.Undelete)
     compressed_bodies: list[bytes] = []
     match call:
         case d.CreateAccount():

@@ -139,6 +139,7 @@ class _AccountAudit:
         assert account.next_message > max(assigned_numbers, default=0)
         self.check_mailboxes(self.members())
         self.check_threads()
+        self.check_thread_records()
         self.check_changes()
         self.check_expunged()
         return self.check_access()
@@ -256,6 +257,32 @@ class _AccountAudit:
         assert all(uid < mailbox.uid_next for uid in vanished_uids)
         if not self.account.trimmed_modseq:
             assert present | set(vanished_uids) == set(range(1, mailbox.uid_next))
+
+    def check_thread_records(self) -> None:
+        """Check the lists and counts of merged threads, and that no record or merge is orphaned."""
+        records = {
+            keys.parse_thread(key): record_pb2.ThreadRecord.FromString(value)
+            for key, value in self.rows(keys.thread_record(self.prefix, 0)[:-8]).items()
+        }
+        queued = set(map(keys.parse_thread, self.rows(keys.thread_tasks(self.prefix)[0])))
+        assert not queued or self.has_maintenance_task(task_queue.NOW, task_queue.MERGE_THREADS)
+        held = Counter(row.message.thread for row in self.expunged if row.holds_thread)
+        assert queued | held.keys() <= records.keys()
+        in_use = {each.thread for each in self.messages}
+        for survivor in [thread for thread, each in records.items() if not each.merged_into]:
+            record = records[survivor]
+            references = held[survivor]
+            thread = record.next_thread
+            while thread != survivor:
+                merged = records.pop(thread)
+                assert merged.merged_into in records, "a thread is listed after its target"
+                assert thread in queued or thread not in in_use, "a merge was abandoned"
+                references += held[thread] + (thread in queued)
+                thread = merged.next_thread
+            assert record.references == references
+            assert references or survivor in in_use or survivor in queued, "a record is unused"
+            del records[survivor]
+        assert not records, "a merged thread is in no list"
 
     def check_threads(self) -> None:
         members = {

@@ -57,6 +57,7 @@ class AccountChange:
     __slots__ = (
         "_changes",
         "_deleted_mailboxes",
+        "_previous_threads",
         "_removals",
         "context",
         "former_roles",
@@ -84,6 +85,8 @@ class AccountChange:
         # The kind of change of each object and, for a message, its thread. Entries are in the order
         # of their first change, so the change record is identical on every replica.
         self._changes: dict[_Object, _Change] = {}
+        # The thread that each message had before the command, if a merge has moved it.
+        self._previous_threads: dict[int, int] = {}
         self._removals: dict[int, list[int]] = {}
         self.former_roles: dict[int, int] = {}  # The roles of the mailboxes that are being cleared.
 
@@ -154,6 +157,8 @@ class AccountChange:
     def record_destroyed(
         self, kind: record_pb2.ObjectKind.ValueType, number: int, *, thread: int = 0
     ) -> None:
+        if kind == _MESSAGE:  # Clients know the thread from before any merge by this command.
+            thread = self._previous_threads.get(number, thread)
         self._changes[kind, number] = _DESTROYED, thread
 
     def record_message_updated(self, message: record_pb2.MessageRecord) -> None:
@@ -164,6 +169,18 @@ class AccountChange:
     def record_removal(self, message: int, mailbox: int) -> None:
         """Record for the feed that a message has left a mailbox."""
         self._removals.setdefault(message, []).append(mailbox)
+
+    def record_thread_changed(self, message: record_pb2.MessageRecord, previous: int) -> None:
+        """Record that a merge has moved a message from the thread `previous` to its current one."""
+        self.record_message_updated(message)
+        change, _ = self._changes[_MESSAGE, message.message]
+        self._changes[_MESSAGE, message.message] = change, message.thread
+        if change == _UPDATED:
+            self._previous_threads.setdefault(message.message, previous)
+
+    def get_recorded_thread(self, number: int) -> int:
+        """Return the current thread of a message that the command has created."""
+        return self._changes[_MESSAGE, number][1]
 
     def record_document_change(self, name: str, change: record_pb2.ChangeKind.ValueType) -> None:
         self._changes[record_pb2.OBJECT_KIND_DOCUMENT, name] = change, 0
@@ -248,6 +265,8 @@ class AccountChange:
                     entry.name = key
                 else:
                     entry.number = key
+                    if thread and change_kind == _UPDATED:
+                        entry.previous_thread = self._previous_threads[key]
             self.txn.put(keys.change(self.prefix, self.modseq), change)
             objects = describe_objects(
                 self.txn, self.prefix, change, self._removals, self.former_roles

@@ -18,7 +18,7 @@ from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.documents import commands as documents
 from mailraft.node.mailstore.errors import bad_field_error
 from mailraft.node.mailstore.maintenance import retention, task_queue
-from mailraft.node.mailstore.messages import expunge, uploads
+from mailraft.node.mailstore.messages import expunge, thread_merges, uploads
 from mailraft.node.mailstore.queries import changes_rows
 from mailraft.node.mailstore.transaction import CommandContext
 
@@ -107,6 +107,7 @@ _STEP_HANDLERS: dict[int, _StepHandler] = {
         account, task.number, task.due_ms, keep_recoverable=task.keep_recoverable
     ),
     task_queue.PURGE_MAILBOX: mailbox_tombstones.purge,
+    task_queue.MERGE_THREADS: lambda account, _: thread_merges.run_step(account),
     task_queue.TRIM_CHANGES: _trim_changes,
     task_queue.EXPIRE_UPLOADS: lambda account, task: uploads.expire(
         account.txn, account.prefix, task.due_ms, account.context.now_ms

@@ -31,6 +31,7 @@ TRIM_CHANGES: TaskKind = command_pb2.CHORE_KIND_TRIM_CHANGES
 EXPIRE_UPLOADS: TaskKind = command_pb2.CHORE_KIND_EXPIRE_UPLOADS
 PURGE_DOCUMENTS: TaskKind = command_pb2.CHORE_KIND_PURGE_DOCUMENTS
 PURGE_MAILBOX: TaskKind = command_pb2.CHORE_KIND_PURGE_MAILBOX
+MERGE_THREADS: TaskKind = command_pb2.CHORE_KIND_MERGE_THREADS
 
 NOW = 0  # A scheduled time that sorts before all others.
 
@@ -69,6 +70,12 @@ def next_clearing_command(view: View, prefix: bytes) -> command_pb2.Command | No
         for key, _ in view.scan(first, keys.prefix_end(first[:-4])):
             return _to_command(key)
     return None
+
+
+def next_merging_command(view: View, prefix: bytes) -> command_pb2.Command | None:
+    """Return the command that continues the merges of an account's threads, if it is queued."""
+    key = keys.maintenance_task(NOW, MERGE_THREADS, prefix)
+    return None if view.get(key) is None else _to_command(key)
 
 
 def _to_command(key: bytes) -> command_pb2.Command:

@@ -37,7 +37,7 @@ def deliver(context: CommandContext, command: command_pb2.Command) -> command_pb
         body=blobs.resolve_new_body(context, delivery.body),
         received_ms=_resolve_internal_time_ms(delivery, context),
         derived=delivery.derived,
-        thread_keys=messages.deduplicate_thread_keys(delivery.thread_keys),
+        thread_keys=messages.deduplicate_thread_keys(context, delivery.thread_keys),
     )
     reply = command_pb2.Reply(format=rules.FORMAT)
     recipient_replies = reply.deliver.recipients
@@ -108,7 +108,7 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
             body=_resolve_body(account, context, item),
             received_ms=_resolve_internal_time_ms(item, context),
             derived=item.derived,
-            thread_keys=messages.deduplicate_thread_keys(item.thread_keys),
+            thread_keys=messages.deduplicate_thread_keys(context, item.thread_keys),
         )
         if item.uid:
             _skip_to_uid(account, item)
@@ -123,6 +123,8 @@ def append(context: CommandContext, command: command_pb2.Append) -> command_pb2.
             quota_factor=None if command.ignore_quota else 1,
             grace_bytes=command.quota_grace_bytes if is_below_quota else 0,
         )
+    for stored in reply.append.messages:  # A later message may have merged its thread.
+        stored.thread = account.get_recorded_thread(stored.message)
     _adjust_usage(account, replaced, 1)
     # The replaced message goes last, because its successor may need its body and its thread.
     for each in replaced:

@@ -18,7 +18,7 @@ from mailraft.node.mailstore.accounts.account_change import AccountChange, open_
 from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.errors import bad_field_error, check_reply_size
 from mailraft.node.mailstore.maintenance import task_queue
-from mailraft.node.mailstore.messages import blobs, memberships, selection, threads
+from mailraft.node.mailstore.messages import blobs, memberships, selection, thread_merges, threads
 from mailraft.node.mailstore.messages.selection import SelectedMessage
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 
@@ -116,6 +116,7 @@ def _store_expunged(
         expunged_ms=now_ms,
         expires_ms=min(now_ms + window_ms, rules.LATEST_MS),
         modseq=account.modseq,
+        holds_thread=thread_merges.hold(account, snapshot.thread),
     )
     txn, prefix = account.txn, account.prefix
     txn.put(keys.expunged_record(prefix, snapshot.message), row)
@@ -169,6 +170,8 @@ def delete_expunged_rows(account: AccountChange, row: record_pb2.ExpungedRecord)
         txn.delete(key)
     account.record.kept_bytes -= row.message.size_bytes
     account.record.kept_messages -= 1
+    if row.holds_thread:
+        thread_merges.release(account, row.message.thread)
 
 
 def _build_index_keys(prefix: bytes, row: record_pb2.ExpungedRecord) -> list[bytes]:
@@ -184,7 +187,7 @@ def _build_index_keys(prefix: bytes, row: record_pb2.ExpungedRecord) -> list[byt
 
 
 def _release_references(account: AccountChange, message: record_pb2.MessageRecord) -> None:
-    threads.leave(account.txn, account.prefix, message.thread_keys)
+    threads.leave(account, message)
     blobs.release(account.txn, account.prefix, message.body, account.context.now_ms)
 
 

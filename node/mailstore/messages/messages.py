@@ -12,6 +12,7 @@ from mailraft.node.mailstore.accounts.account_change import AccountChange
 from mailraft.node.mailstore.errors import MailstoreError, limit_reached_error
 from mailraft.node.mailstore.messages import blobs, memberships, threads
 from mailraft.node.mailstore.messages.blobs import BodyReference
+from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import common_pb2, error_pb2
 
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
@@ -26,8 +27,11 @@ class NewMessageContent(NamedTuple):
     thread_keys: Sequence[int]
 
 
-def deduplicate_thread_keys(thread_keys: Sequence[int]) -> Sequence[int]:
-    return list(dict.fromkeys(thread_keys[:]))[: rules.THREAD_KEYS_MAX]
+def deduplicate_thread_keys(context: CommandContext, thread_keys: Sequence[int]) -> Sequence[int]:
+    limit = rules.THREAD_KEYS_MAX
+    if context.merge_threads:
+        limit += 1  # The thread reference of an append must not displace a key of the header.
+    return list(dict.fromkeys(thread_keys[:]))[:limit]
 
 
 def store(
@@ -94,9 +98,7 @@ def add(
     number = record.next_message
     message.message = number
     message.created_modseq = account.modseq
-    message.thread = threads.join(
-        account.txn, account.prefix, message.thread_keys[:], message.thread or number
-    )
+    message.thread = threads.join(account, message)
     insert(
         account,
         message,

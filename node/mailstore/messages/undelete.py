@@ -16,7 +16,7 @@ from mailraft.node.mailstore.accounts.account_change import (
 )
 from mailraft.node.mailstore.clock.jumps import ClockJumps
 from mailraft.node.mailstore.errors import bad_field_error, check_reply_size, limit_reached_error
-from mailraft.node.mailstore.messages import expunge, messages
+from mailraft.node.mailstore.messages import expunge, messages, threads
 from mailraft.node.mailstore.rights.commands import has_grants
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 from mailraft.v1 import common_pb2
@@ -37,6 +37,7 @@ def undelete(context: CommandContext, command: command_pb2.UndeleteMessages) -> 
     target = [account.edit_target_mailbox(command.target)] if command.HasField("target") else []
     rows, outcome = find(context.txn, account.prefix, context.now_ms, command)
     inbox: list[record_pb2.MailboxRecord] = []
+    restored = []
     for row in rows:
         message = record_pb2.MessageRecord()
         message.CopyFrom(row.message)
@@ -44,11 +45,14 @@ def undelete(context: CommandContext, command: command_pb2.UndeleteMessages) -> 
         mailboxes = target or _find_original_mailboxes(account, row)
         if not mailboxes:
             mailboxes = inbox = inbox or [_edit_private_inbox(account)]
+        threads.rejoin(account, message)
         messages.insert(
             account, message, mailboxes, quota_factor=None if command.ignore_quota else 1
         )
         expunge.delete_expunged_rows(account, row)
-        outcome.messages.add().CopyFrom(strip_for_reply(message))
+        restored.append(message)
+    # The records are copied last, because a later message may merge the thread of an earlier one.
+    outcome.messages.extend(map(strip_for_reply, restored))
     state = account.close()
     check_reply_size(outcome)
     return command_pb2.Reply(format=rules.FORMAT, undeleted=outcome, state=state)

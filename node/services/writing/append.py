@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from mailraft.internal.v1 import command_pb2
+from mailraft.node.mailstore.messages import threads
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.reading import blob_source
 from mailraft.node.services.rights import grantees
-from mailraft.node.services.writing import documents, internal_time, mutations
+from mailraft.node.services.writing import documents, internal_time, mutations, pending_merges
 from mailraft.node.services.writing.content import DecompressionBudget, prepare
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, feature_levels, limits, tokens
@@ -64,6 +65,8 @@ async def AppendMessages(
                 fingerprint_parts.append(blob.sha256)
             case _:
                 raise validate.bad_field_error(field, "either content or blob_id must be set")
+        if requested.thread_reference:
+            _add_thread_reference(requested.thread_reference, item, field, call)
         fingerprint_parts.append(
             mutations.fingerprint_placement(item.targets, item.keywords, item.internal_time_ms)
         )
@@ -79,6 +82,7 @@ async def AppendMessages(
     result = await mutations.commit_action(
         request, call, "append", action, request_fingerprint=fingerprint, bodies=compressed_bodies
     )
+    await pending_merges.finish(replica, request.account_id, call)
     response = pb.AppendMessagesResponse(state=result.state, served=result.served)
     if document_changes:
         response.document_etag = documents.make_new_etag(result)
@@ -108,6 +112,18 @@ def _build_action(
     if document_changes and call.node.cluster.feature_level >= feature_levels.SUBMISSIONS:
         action.is_submission = all(is_submission_document(each.name) for each in document_changes)
     return action
+
+
+def _add_thread_reference(
+    message_id: str, item: command_pb2.AppendItem, field: str, call: HandlerCall
+) -> None:
+    # The fingerprint omits the reference, because a retry may reach a node that does not know it.
+    if "<" in message_id:
+        raise validate.bad_field_error(
+            f"{field}.thread_reference", "must be a Message-ID without angle brackets"
+        )
+    if call.node.cluster.feature_level >= feature_levels.THREAD_MERGES:
+        threads.add_reference(item, message_id)
 
 
 def _copy_placement(

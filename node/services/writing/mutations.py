@@ -363,8 +363,13 @@ def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Hand
     Raises DiskFullError if there is not enough free disk space for this kind of command.
     """
     time_ms = call.node.stamp_ms()
+    merge_threads = (
+        commands[0].WhichOneof("action") in ("deliver", "append", "undelete_messages")
+        and call.node.cluster.feature_level >= feature_levels.THREAD_MERGES
+    )
     for command in commands:
         command.time_ms = time_ms
+        command.merge_threads = merge_threads
         call.node.settle(command)
     # On a follower, proposing raises the error that names the leader.
     if replica.leadership.leading:

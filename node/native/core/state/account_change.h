@@ -28,6 +28,7 @@ class AccountChange {
   Transaction& txn;
   const Bytes prefix;
   const int64_t now_ms;
+  const bool merges_threads;
   AccountRecord record;
   uint64_t modseq;
 
@@ -35,6 +36,7 @@ class AccountChange {
       : txn(context.txn),
         prefix(prefix),
         now_ms(context.now_ms),
+        merges_threads(context.command.merge_threads),
         record(txn.read_existing<AccountRecord>(keys::account_record(prefix))),
         modseq(record.modseq),
         cause_(derive_cause(context.command)),

@@ -26,6 +26,7 @@ MessageRecord make_message_record(const Context& context, const Item& item, size
   return message;
 }
 
+// A message that merges threads, or that refers to a merged thread, is left to Python.
 inline uint64_t join_thread(AccountChange& account, const MessageRecord& message) {
   vector<Bytes> seen, unknown;
   uint64_t thread = 0;
@@ -43,8 +44,14 @@ inline uint64_t join_thread(AccountChange& account, const MessageRecord& message
     account.txn.add(row.references, 1);
     account.txn.put(key, row);
     if (!thread) thread = row.thread;
+    require(row.thread == thread || !account.merges_threads);
   }
-  if (!thread) thread = message.message;
+  if (thread) {
+    Bytes stored = account.txn.get(keys::thread_record(account.prefix, thread));
+    require(!parse_message<ThreadRecord>(stored).merged_into);
+  } else {
+    thread = message.message;
+  }
   for (Bytes digest : unknown)
     account.txn.put(keys::thread_key(account.prefix, digest), ThreadKeyRecord{FORMAT, thread, 1});
   return thread;

@@ -85,6 +85,8 @@ inline Key thread_member(Bytes prefix, uint64_t thread, uint64_t message) {
   return join(prefix, 13, thread, message);
 }
 
+inline Key thread_record(Bytes prefix, uint64_t thread) { return join(prefix, 29, thread); }
+
 inline Key keyword(Bytes prefix, uint32_t mailbox, Bytes name) {
   return join(prefix, 14, mailbox, name);
 }

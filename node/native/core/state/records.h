@@ -71,9 +71,10 @@ struct MessageRecord {
   uint64_t created_modseq, modseq;
   vector<MembershipRecord> memberships;
   Bytes derived, thread_keys;
+  uint64_t original_thread;
   FIELDS((1, format)(2, message)(3, body)(4, size_bytes)(5, stored_bytes)(6, sha256)
          (7, thread)(8, keywords)(9, internal_time_ms)(10, created_modseq)(11, modseq)
-         (12, memberships)(13, derived)(15, thread_keys))
+         (12, memberships)(13, derived)(15, thread_keys)(17, original_thread))
 };
 
 struct BlobRecord {
@@ -87,6 +88,12 @@ struct ThreadKeyRecord {
   uint32_t format;
   uint64_t thread, references;
   FIELDS((1, format)(2, thread)(3, references))
+};
+
+struct ThreadRecord {
+  uint32_t format;
+  uint64_t merged_into, next_thread, weight, references;
+  FIELDS((1, format)(2, merged_into)(3, next_thread)(4, weight)(5, references))
 };
 
 // The common layout of BlobAccessRecord, KeywordRecord and RequestBucketRecord.

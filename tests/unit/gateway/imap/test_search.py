@@ -12,6 +12,7 @@ import pytest
 from imap_client import ImapTestClient
 from mailraft.gateway.imap.grammar.search import KEYS_MAX
 from mailraft.gateway.imap.search import matching, updates
+from threaded_mail import make_reply
 
 COUNT = 8
 
@@ -190,6 +191,18 @@ async def test_object_ids(inbox: ImapTestClient) -> None:
         expected = [number for number, each in enumerate(ids, 1) if each == ids[1]]
         assert await search(inbox, f"{name} {ids[1]}") == expected
         assert await search(inbox, f"{name} unknown") == []
+
+
+async def test_a_merge_does_not_change_a_threadid(imap_client):
+    """A message and its copies keep their first THREADID (RFC 8474 section 5.2)."""
+    for names in ("a", "b", "cab"):
+        await imap_client.append("INBOX", make_reply(names))
+    await imap_client.ok("SELECT INBOX")
+    await imap_client.ok("COPY 2 INBOX")
+    lines = await imap_client.ok("FETCH 1:* THREADID")
+    assert re.findall(r"THREADID \((\S+?)\)", " ".join(lines)) == ["T1", "T2", "T1", "T2"]
+    assert await search(imap_client, "THREADID T1") == [1, 3]
+    assert await search(imap_client, "THREADID T2") == [2, 4]
 
 
 async def test_text_includes_the_header_fields_of_mime_parts(imap_client):
