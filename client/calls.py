@@ -251,6 +251,7 @@ def build_append_item(
         keywords=require_list(new_message.keywords, "keywords"),
         deleted=new_message.deleted,
         uid=new_message.uid,
+        thread_reference=new_message.thread_reference,
     )
     if new_message.internal_time is not None:
         _set_internal_time(item, new_message.internal_time)

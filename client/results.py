@@ -38,7 +38,8 @@ class NewMessage:
     `internal_time` defaults to the leader's current time, and a naive datetime is taken as local
     time. `deleted` sets the \Deleted flag. `uid` preserves the UID from another server and must be
     at least the mailbox's uid_next; 0 assigns the next UID. `mailboxes` stores this message in the
-    given mailboxes instead of the mailbox of the call.
+    given mailboxes instead of the mailbox of the call. `thread_reference` is a Message-ID without
+    angle brackets, by which the message is threaded in addition to those in its header.
     """
 
     raw: bytes = b""
@@ -48,6 +49,7 @@ class NewMessage:
     blob_id: str = ""
     uid: int = 0
     mailboxes: Sequence[str | MailboxRole] = ()
+    thread_reference: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,10 @@ _SCHEMA = """
 PRAGMA journal_mode = OFF;
 PRAGMA synchronous = OFF;
 -- The messages of the source. `compare` is set while the copy may differ from the original.
-CREATE TABLE originals (id TEXT PRIMARY KEY, message BLOB, sha256 BLOB, compare INT) WITHOUT ROWID;
+CREATE TABLE originals (
+    id TEXT PRIMARY KEY, message BLOB, sha256 BLOB, compare INT, thread TEXT
+) WITHOUT ROWID;
+CREATE INDEX originals_by_thread ON originals (thread);
 CREATE INDEX originals_to_compare ON originals (id) WHERE compare;
 -- Their memberships. `pending` is set until the copy is known to be in its mailbox.
 CREATE TABLE memberships (
@@ -35,6 +38,8 @@ CREATE TABLE unmatched (
     PRIMARY KEY (id, mailbox)
 ) WITHOUT ROWID;
 CREATE INDEX unmatched_by_content ON unmatched (size, time, sha256, mailbox, uid);
+-- The reference with which the messages of each thread of the source are appended.
+CREATE TABLE thread_references (thread TEXT PRIMARY KEY, reference TEXT) WITHOUT ROWID;
 -- The messages to expunge from the target.
 CREATE TABLE surplus (id TEXT PRIMARY KEY) WITHOUT ROWID;
 """
@@ -81,8 +86,8 @@ class CopyIndex:
     def put_original(self, message: Message, sha256: bytes = b"", *, compare: bool = True) -> None:
         """Add or update a message of the source. Its new memberships become pending."""
         self._execute(
-            "INSERT OR REPLACE INTO originals VALUES (?, ?, ?, ?)",
-            (message.id, message.SerializeToString(), sha256, compare),
+            "INSERT OR REPLACE INTO originals VALUES (?, ?, ?, ?, ?)",
+            (message.id, message.SerializeToString(), sha256, compare, message.thread_id or None),
         )
         query = "SELECT mailbox, uid FROM memberships WHERE original = ?"
         before = set(self._execute(query, (message.id,)))
@@ -182,6 +187,30 @@ class CopyIndex:
         )
         pairs = ((Message.FromString(message).blob_id, blob_id) for message, blob_id in rows)
         return {old: new for old, new in pairs if old in wanted}
+
+    # ---- Threads of the source
+
+    def shares_thread(self, original: Message) -> bool:
+        """Return whether the source has another message in the thread of an original."""
+        query = "SELECT 1 FROM originals WHERE thread = ? AND id != ? LIMIT 1"
+        return self._execute(query, (original.thread_id, original.id)).fetchone() is not None
+
+    def find_copy_in_thread(self, thread_id: str) -> str:
+        """Return the id of the copy of any original in a thread, or "" if there is none."""
+        query = "SELECT p.copy FROM originals o JOIN pairs p ON p.original = o.id WHERE thread = ?"
+        row = self._execute(f"{query} LIMIT 1", (thread_id,)).fetchone()
+        return "" if row is None else str(row[0])
+
+    def put_thread_reference(self, thread_id: str, reference: str) -> None:
+        """Record the reference with which the messages of a thread are appended."""
+        query = "INSERT OR REPLACE INTO thread_references VALUES (?, ?)"
+        self._execute(query, (thread_id, reference))
+
+    def find_thread_reference(self, thread_id: str) -> str:
+        """Return the reference of a thread, or "" if none has been chosen."""
+        query = "SELECT reference FROM thread_references WHERE thread = ?"
+        row = self._execute(query, (thread_id,)).fetchone()
+        return "" if row is None else str(row[0])
 
     # ---- Unmatched messages of the target
 

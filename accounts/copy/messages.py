@@ -20,6 +20,7 @@ from mailraft.accounts.copy.mailboxes import MailboxPlan
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.source import CopySource, DamagedMessageError
 from mailraft.accounts.copy.target import CopyTarget
+from mailraft.accounts.copy.threads import add_thread_references
 from mailraft.client import NewMessage
 from mailraft.v1.message_pb2 import Membership, Message
 from mailraft.wire import errors
@@ -155,6 +156,7 @@ class MessageWriter:
             self._index.remove_original(original.id)
         if not new:
             return
+        new = await add_thread_references(self._target, self._index, originals, new)
         changes = self._journal.build_changes([each.id for each in originals])
         appended = await self._target.append(new, target_id, changes)
         pairs = list(zip(originals, appended, strict=True))

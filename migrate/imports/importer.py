@@ -332,7 +332,7 @@ class _SourceReader:
             received_ms=received_ms,
             uid=message.uid,
         )
-        return Arrival(message.name, raw, record)
+        return Arrival(message.name, raw, record, thread_reference=message.thread_reference)
 
 
 def _get_visible_state(record: ImportRecord) -> tuple[object, ...]:

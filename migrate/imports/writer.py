@@ -34,6 +34,7 @@ class Arrival:
     raw: bytes
     record: ImportRecord
     previous: ImportRecord | None = None
+    thread_reference: str = ""
 
 
 # The saved record of a message, and its current record.
@@ -118,6 +119,7 @@ class ImportWriter:
                 _to_datetime(pending_message.received_ms),
                 pending_message.deleted,
                 uid=pending_message.uid if with_uids else 0,
+                thread_reference=each.thread_reference,
             )
             for each, pending_message in zip(new, imported, strict=True)
         ]

@@ -121,6 +121,7 @@ class ExportMetadata:
             received_ms=find_entry.internal_time_ms,
             uid=find_entry.uid,
             original_id=find_entry.message_id and f"{find_entry.account}/{find_entry.message_id}",
+            thread_reference=_make_thread_reference(find_entry),
             pop3=message.pop3._replace(
                 uidl=find_entry.pop3_uidl or message.pop3.uidl,
                 order=find_entry.pop3_order or message.pop3.order,
@@ -158,3 +159,11 @@ def _verify_checksum(raw: bytes | None, entry: IndexEntry) -> bytes | None:
         return original
     hint = " (remove the index to import it as it is)" if entry.number else ""
     raise CorpusError(f"corrupt: the message does not match its checksum in the index{hint}")
+
+
+def _make_thread_reference(entry: IndexEntry) -> str:
+    """Return an ID that keeps an exported thread together even if its messages are not linked."""
+    if not entry.thread_id:
+        return ""
+    thread = ascii((entry.account, entry.account_created_ms, entry.thread_id))
+    return f"{hashlib.sha256(thread.encode()).hexdigest()}@export.invalid"

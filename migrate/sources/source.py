@@ -58,7 +58,8 @@ class SourceMessage:
     continues with the next message.
 
     `original_id` is shared by the copies of one message in several folders, so that it is stored
-    only once. It is empty if the source has no such ID.
+    only once. It is empty if the source has no such ID. `thread_reference` is shared by the
+    messages of a thread, if the source knows its threads.
     """
 
     folder: SourceFolder
@@ -72,6 +73,7 @@ class SourceMessage:
     uid: int = 0  # 0 if the source has no UIDs.
     original_id: str = ""
     pop3: Pop3Identity = _UNKNOWN_IDENTITY
+    thread_reference: str = ""
 
 
 @dataclass(frozen=True, slots=True)

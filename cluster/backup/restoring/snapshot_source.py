@@ -77,6 +77,7 @@ class BackupSnapshotSource:
         for record in self.snapshot.iter_messages():
             message = message_pb2.Message(
                 id=tokens.format_message_id(record.message),
+                thread_id=tokens.format_thread_id(record.thread),
                 size_bytes=record.size_bytes,
                 keywords=record.keywords,
                 internal_time_ms=record.internal_time_ms,

@@ -16,6 +16,7 @@ from mailraft.accounts.copy.target import read_state
 from mailraft.accounts.queue.entries import QueueEntry, now_ms
 from mailraft.client import AsyncClient, DeleteDocument, PutDocument, errors
 from random_user import RandomUser, read_contents
+from threaded_mail import read_threads, store_unlinked_thread
 
 SEEDS = range(int(os.environ.get("MAILRAFT_MIRROR_SEEDS", "2")))
 
@@ -246,3 +247,11 @@ async def test_an_unchanged_source_costs_one_call(client):
         await mirror.catch_up()
         with kill_at_call(2):
             await mirror.catch_up()
+
+
+async def test_a_thread_stays_together_without_its_link(client):
+    """Messages are copied into one thread although the message that linked them is gone."""
+    await store_unlinked_thread(client, "old")
+    with await open_mirror(client) as mirror:
+        await mirror.catch_up()
+    assert await read_threads(client, "new") == ["ab", "x"]

@@ -26,11 +26,13 @@ from tests.unit.node.services.test_node import ALICE, BOB, start_fake_node
 from imap_gateway import run_single_node
 from mailraft.client import AsyncClient, MailboxRole
 from mailraft.cluster.errors import SettingsError
+from mailraft.migrate.exports.exporter import Exporter, open_target
 from mailraft.migrate.files import ExportFormat
 from mailraft.migrate.imports.importer import Importer
 from mailraft.migrate.imports.report import ImportReport
 from mailraft.migrate.imports.state import ImportState, choose_state_path
 from mailraft.migrate.sources.reading import FileSource
+from threaded_mail import read_threads, store_unlinked_thread
 
 NAME = "118353780{}.M{}P1.host"
 
@@ -369,3 +371,13 @@ async def test_a_guessed_role_does_not_expire(tmp_path, folders, is_exempt) -> N
         _, *mailboxes = await client.list_mailboxes(ALICE)
     assert {e.name: e.retention.ignore_default for e in mailboxes if e.role} == is_exempt
     assert len(report.notes) == sum(is_exempt.values())
+
+
+async def test_an_export_keeps_its_threads(client: AsyncClient, tmp_path: Path) -> None:
+    """Exported messages are imported into one thread although their link was expunged."""
+    await store_unlinked_thread(client, ALICE)
+    await Exporter(client, ALICE, open_target(tmp_path / "export", ExportFormat.MAILDIR), "").run()
+    await client.delete_account(ALICE, force=True)
+    await client.create_account(ALICE)
+    await run(client, tmp_path / "export")
+    assert await read_threads(client, ALICE) == ["ab", "x"]

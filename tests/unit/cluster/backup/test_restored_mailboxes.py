@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -11,7 +12,7 @@ from imap_gateway import run_single_node
 from intercepted_calls import Killed, intercept_calls, kill_at_call
 from mailraft.accounts.copy import messages
 from mailraft.accounts.expiry import list_expiry, set_expiry
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, NewMessage
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format.store import DirectoryStore
 from mailraft.cluster.backup.node_client import BackupNodeClient
@@ -20,6 +21,7 @@ from mailraft.cluster.backup.restoring.snapshot_source import MailboxAbsentAtTim
 from mailraft.wire.credentials import Insecure
 from managesieve_client import PASSWORD_HASH
 from random_user import RandomUser, read_contents
+from threaded_mail import read_threads, store_unlinked_thread
 
 SEEDS = range(int(os.environ.get("MAILRAFT_MIRROR_SEEDS", "1")))
 
@@ -253,3 +255,21 @@ async def test_a_restore_turns_no_expiry_on(client, back_up):
     await client.delete_account("anna")
     assert await count_notes() == 2
     assert await read_ages("anna") == {"INBOX": week_ms, "News": week_ms}
+
+
+async def test_a_restored_message_returns_to_its_thread(client, back_up):
+    """A message joins the rest of its thread, although no header links them any more."""
+    message_id = await store_unlinked_thread(client, "anna")
+    restore = await back_up()
+    await restore(into="copy")
+    assert await read_threads(client, "copy") == ["ab", "x"]
+    await client.expunge_messages("anna", [message_id])
+    await restore()
+    assert await read_threads(client, "anna") == ["ab", "x"]
+    await client.create_account("partial")
+    first = min((await client.list_messages("anna")).messages, key=lambda each: each.id)
+    received = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=first.internal_time_ms)
+    raw = await client.fetch_body("anna", first.id)
+    await client.append("partial", [NewMessage(raw, internal_time=received)])
+    await restore(into="partial")
+    assert await read_threads(client, "partial") == ["ab", "x"]
