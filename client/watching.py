@@ -1,4 +1,4 @@
-"""The state that lets a watch resume on a new stream: account states, or a shard's cursor."""
+"""The state that lets a watch resume on a new stream: account states, or a cursor."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
-from mailraft.v1 import change_pb2, common_pb2
+from mailraft.v1 import change_pb2, common_pb2, feed_pb2
 from mailraft.wire import errors
 
 PAUSE_FIRST_S = 0.1
@@ -86,6 +86,33 @@ class ShardWatchProgress(_StreamBackoff):
     def record_end(self) -> None:
         """Record that a stream ended without an error, which also increases the backoff."""
         self._failures += 1
+
+
+class FeedProgress(_StreamBackoff):
+    """The progress of the cluster's feed, which is the request that opens its next stream."""
+
+    def __init__(self, request: feed_pb2.WatchFeedRequest) -> None:
+        super().__init__()
+        self.request = request
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether an attempt to reopen the stream has failed."""
+        return self._failures > 1
+
+    def process(self, response: feed_pb2.WatchFeedResponse) -> None:
+        """Advance the cursor to that of a response that is passed to the caller."""
+        self.request.cursor = response.cursor
+        self._failures = 0
+
+    def record_failure(self, error: errors.MailraftError) -> None:
+        if not self.request.cursor:  # A later start would silently omit the changes until then.
+            raise error
+        super().record_failure(error)
+
+    def record_end(self) -> None:
+        """Record that a stream ended without an error, which also increases the backoff."""
+        self.record_failure(errors.ShuttingDownError("the server has ended the feed"))
 
 
 class AccountWatchProgress(_StreamBackoff):

@@ -9,11 +9,20 @@ from typing import Unpack
 from mailraft.client import calls, session_updates
 from mailraft.client.aio.base import ClientBase
 from mailraft.client.calls import Mailbox
+from mailraft.client.feed import ChangeCause, ChangeKind
 from mailraft.client.options import ObjectType, ReadArgs
 from mailraft.client.settings import STREAM_DEADLINE_S
-from mailraft.client.watching import AccountWatchProgress, ShardWatchProgress, WatchList
-from mailraft.v1 import change_pb2
+from mailraft.client.watching import (
+    AccountWatchProgress,
+    FeedProgress,
+    ShardWatchProgress,
+    WatchList,
+)
+from mailraft.v1 import change_pb2, common_pb2, feed_pb2
 from mailraft.wire import errors, feature_levels
+
+# The feed is reopened after this time, which bounds how long an outage can go unreported.
+_FEED_DEADLINE_S = 30.0
 
 
 class ChangeCalls(ClientBase):
@@ -117,12 +126,70 @@ class ChangeCalls(ClientBase):
                 return
             await self._transport.pause(progress.compute_pause_s())
 
+    async def watch_feed(
+        self,
+        cursor: str = "",
+        *,
+        causes: Sequence[ChangeCause] = (),
+        kinds: Sequence[ChangeKind] = (),
+        types: Sequence[ObjectType] = (),
+        account_ids: Sequence[str] = (),
+        domains: Sequence[str] = (),
+        mailbox_roles: Sequence[int] = (),
+        partition: int = 0,
+        partition_count: int = 1,
+    ) -> AsyncGenerator[feed_pb2.WatchFeedResponse, None]:
+        """Yield the changes to all accounts of the cluster until the generator is closed.
+
+        `cursor` is that of the last response that the caller has processed; "" starts at the
+        present. The first response has only a cursor. Each later event is yielded once, in commit
+        order within its account. A broken stream is reopened where it stopped, and responses have
+        `delayed` set while the cluster or a part of it cannot be read.
+
+        An event must match every list that is not empty, where `account_ids` and `domains` count as
+        one list. `partition_count` consumers, numbered by `partition`, share the accounts.
+
+        Raises StateTooOldError if the caller must resynchronize, and BadFieldError for a damaged
+        cursor or for that of another filter or partition. Requires feature level 6.
+        """
+        self._refuse_principal("watch_feed")
+        if isinstance(account_ids, str) or isinstance(domains, str):
+            raise TypeError("`account_ids` and `domains` must be lists, not single strings")
+        event_filter = feed_pb2.FeedFilter(
+            causes=map(change_pb2.ChangeCause.ValueType, causes),
+            kinds=map(change_pb2.ChangeKind.ValueType, kinds),
+            types=calls.to_object_types(types),
+            account_ids=account_ids,
+            domains=domains,
+            mailbox_roles=map(common_pb2.MailboxRole.ValueType, mailbox_roles),
+        )
+        request = feed_pb2.WatchFeedRequest(
+            cursor=cursor, filter=event_filter, partition=partition, partition_count=partition_count
+        )
+        progress = FeedProgress(request)
+        while True:
+            try:
+                await self._require_feature_level(feature_levels.FEED, {})
+                stream = self._transport.stream(progress.request, _FEED_DEADLINE_S)
+                async with aclosing(stream) as responses:
+                    async for response in responses:
+                        progress.process(response)
+                        for event in response.events:
+                            self._session.observe(event.account_id, event.state)
+                        yield response
+                progress.record_end()
+            except errors.MailraftError as error:
+                progress.record_failure(error)
+            if progress.is_delayed:
+                yield feed_pb2.WatchFeedResponse(cursor=progress.request.cursor, delayed=True)
+            await self._transport.pause(progress.compute_pause_s())
+
     async def watch_shard(
         self, shard: int, cursor: str = "", *, include_documents: bool = False
     ) -> AsyncGenerator[change_pb2.WatchShardResponse, None]:
         """Yield all changes in a shard until the generator is closed.
 
-        This is meant for indexers.
+        Most consumers should use watch_feed, which covers all shards.
 
         Each change is delivered at least once, in commit order within its account. `cursor` is that
         of the last response that the caller has processed, and is valid at any replica; "" starts

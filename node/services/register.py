@@ -40,6 +40,7 @@ from mailraft.node.services.session_relay import SessionRelay
 from mailraft.node.services.time_slicing import ReadScheduler
 from mailraft.node.services.watching import changes
 from mailraft.node.services.watching.watch import WatchHandler
+from mailraft.node.services.watching.watch_feed import FeedHandler
 from mailraft.node.services.watching.watch_shard import WatchShardHandler
 from mailraft.node.services.writing import append, delivery, expunge, keywords, moves, waiting
 from mailraft.node.services.writing import documents as document_writes
@@ -93,6 +94,7 @@ def create_services(
             WatchShardHandler(stopping),
         ),
         bind_service("QueryService", QueryHandler(steps, runner)),
+        bind_service("FeedService", FeedHandler(stopping)),
         bind_service("BlobService", blobs, structures, UploadHandler()),
         bind_service("DisplayService", DisplayHandler(structures)),
         bind_service("DocumentService", document_reads, document_writes),

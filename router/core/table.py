@@ -89,6 +89,12 @@ class ClusterTopology:
     def find_shard_by_slot(self, slot: int) -> int:
         return self._range_shards[bisect(self._first_slots, slot) - 1]
 
+    def list_boundaries(self, slots: range) -> list[int]:
+        """Return the slots within a range, other than its first, at which another shard begins."""
+        first = bisect(self._first_slots, slots.start)
+        end = bisect(self._first_slots, slots.stop - 1)
+        return self._first_slots[first:end]
+
     def get_endpoints(self, shard: int) -> tuple[Endpoint, ...]:
         """Return the endpoints of a shard's full replicas, or of all nodes for CLUSTER.
 

@@ -103,6 +103,8 @@ class Forwarder:
                 "stream_unary": self._wrap_upload,
                 "stream_stream": self._wrap_watch,
             }[method.kind]
+            if method.name == "WatchFeed":
+                wrap = self._wrap_feed
             behavior = wrap(method, getattr(local, method.kind), getattr(remote, method.kind))
             make = getattr(grpc, f"{method.kind}_rpc_method_handler")
             by_service.setdefault(method.service, {})[method.name] = make(
@@ -152,6 +154,16 @@ class Forwarder:
                         raise
                 else:
                     return
+            async for response in remote(request, context):
+                yield response
+
+        return call
+
+    def _wrap_feed(self, _method: ApiMethod, _local: Behavior, remote: Behavior) -> Behavior:
+        """Merge the feeds of the shards for every caller, even for one that has a cluster map."""
+
+        async def call(request: Any, context: Context) -> AsyncIterator[Any]:
+            await self._dispatcher.nodes.install(self._node.get_map())
             async for response in remote(request, context):
                 yield response
 

@@ -14,9 +14,9 @@ from mailraft.router.aio.dispatch import Dispatcher
 from mailraft.router.aio.uploads import upload
 from mailraft.router.aio.watch import Watches
 from mailraft.router.core.methods import METHODS, ApiMethod, Duration, Route, get_account_id
-from mailraft.router.server import buffered_uploads, downloads, large_messages
+from mailraft.router.server import buffered_uploads, downloads, feed, large_messages
 from mailraft.router.server.gateway_calls import GatewayForwarder, ServeGatewayCall
-from mailraft.v1 import blob_pb2, change_pb2, delivery_pb2
+from mailraft.v1 import blob_pb2, change_pb2, delivery_pb2, feed_pb2
 from mailraft.wire import errors, feature_levels, limits, metadata, principals
 from mailraft.wire.deadlines import MARGIN_S, compute_time_budget
 from mailraft.wire.server import access
@@ -129,11 +129,13 @@ def _make_stream_handler(
             check_account(context, request)
             principals.check_feature_level(request, dispatcher.table.topology.feature_level)
             deadline_s = _compute_stream_deadline_s(context)
-            responses: AsyncIterator[Message] = (
-                downloads.download(dispatcher, request, deadline_s)
-                if isinstance(request, blob_pb2.DownloadBlobRequest)
-                else dispatcher.stream(method, request, deadline_s)
-            )
+            responses: AsyncIterator[Message]
+            if isinstance(request, blob_pb2.DownloadBlobRequest):
+                responses = downloads.download(dispatcher, request, deadline_s)
+            elif isinstance(request, feed_pb2.WatchFeedRequest):
+                responses = feed.watch_feed(dispatcher, request)
+            else:
+                responses = dispatcher.stream(method, request, deadline_s)
             if method.name.startswith("Watch"):
                 responses = _forward_until_stopped(stopping, responses)
             async for response in responses:

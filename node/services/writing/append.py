@@ -10,11 +10,23 @@ from mailraft.node.services.reading import blob_source
 from mailraft.node.services.rights import grantees
 from mailraft.node.services.writing import documents, internal_time, mutations, pending_merges
 from mailraft.node.services.writing.content import DecompressionBudget, prepare
+from mailraft.v1 import change_pb2
 from mailraft.v1 import delivery_pb2 as pb
 from mailraft.wire import bodies, feature_levels, limits, tokens
 from mailraft.wire.submissions import is_submission_document
 
 ITEMS_MAX = limits.APPEND_MESSAGES_MAX
+_CAUSES = (
+    change_pb2.CHANGE_CAUSE_DELIVERED,
+    change_pb2.CHANGE_CAUSE_APPENDED,
+    change_pb2.CHANGE_CAUSE_DRAFT_SAVED,
+    change_pb2.CHANGE_CAUSE_SENT,
+    change_pb2.CHANGE_CAUSE_IMPORTED,
+    change_pb2.CHANGE_CAUSE_RENAMED,
+    change_pb2.CHANGE_CAUSE_RESTORED,
+    change_pb2.CHANGE_CAUSE_COPIED,
+    change_pb2.CHANGE_CAUSE_MOVED,
+)
 
 
 async def AppendMessages(
@@ -73,6 +85,7 @@ async def AppendMessages(
         fingerprint_parts.append(b"deleted" if item.deleted else b"")
         if item.uid:
             fingerprint_parts.append(b"uid %d" % item.uid)
+    action.cause = _choose_cause(request.cause, action, call)
     if document_changes:  # Without them, the fingerprint must be that of earlier releases.
         fingerprint_parts.append(documents.fingerprint_changes(document_changes))
     if request.replace_message_id:
@@ -124,6 +137,19 @@ def _add_thread_reference(
         )
     if call.node.cluster.feature_level >= feature_levels.THREAD_MERGES:
         threads.add_reference(item, message_id)
+
+
+def _choose_cause(requested: int, action: command_pb2.Append, call: HandlerCall) -> int:
+    """Return the cause that the caller has stated, or DRAFT_SAVED for a plain append of drafts."""
+    if requested and requested not in _CAUSES:
+        names = ", ".join(map(change_pb2.ChangeCause.Name, _CAUSES))
+        raise validate.bad_field_error("cause", f"must be one of {names}")
+    if call.node.cluster.feature_level < feature_levels.FEED:
+        return change_pb2.CHANGE_CAUSE_UNSPECIFIED
+    is_plain = requested in {change_pb2.CHANGE_CAUSE_UNSPECIFIED, change_pb2.CHANGE_CAUSE_APPENDED}
+    if is_plain and all("$draft" in item.keywords for item in action.items):
+        return change_pb2.CHANGE_CAUSE_DRAFT_SAVED
+    return requested
 
 
 def _copy_placement(

@@ -1,0 +1,60 @@
+"""Converts the stored records of a shard's feed into the events of the API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from mailraft.internal.v1 import record_pb2
+from mailraft.internal.v1.feed_pb2 import FeedMailboxRecord, FeedObject, FeedRecord
+from mailraft.node.services.watching.changes import TYPES_BY_KIND
+from mailraft.v1 import change_pb2, common_pb2
+from mailraft.v1 import feed_pb2 as pb
+from mailraft.wire import tokens
+
+
+def convert_record(record: FeedRecord) -> Iterator[pb.FeedEvent]:
+    """Yield one event for each object of a record."""
+    state = tokens.StateToken(record.restore_epoch, record.creation_index, record.modseq)
+    encoded_state = tokens.encode_state(state)
+    incarnation = tokens.encode_incarnation(*state.incarnation)
+    for changed in record.objects:
+        event = pb.FeedEvent(
+            account_id=record.account_id,
+            type=TYPES_BY_KIND[changed.object],
+            kind=change_pb2.ChangeKind.ValueType(changed.change),
+            mailboxes=map(_convert_mailbox, changed.mailboxes),
+            removed_from=map(_convert_mailbox, changed.removed_from),
+            time_ms=record.time_ms,
+            state=encoded_state,
+            incarnation=incarnation,
+        )
+        if changed.object == record_pb2.OBJECT_KIND_MESSAGE:
+            event.message_id = tokens.format_message_id(changed.number)
+            event.thread_id = tokens.format_thread_id(changed.thread)
+            event.cause = _choose_cause(record, changed)
+            if event.cause == change_pb2.CHANGE_CAUSE_THREAD_MERGED:
+                event.previous_thread_id = tokens.format_thread_id(changed.previous_thread)
+        elif (changed.object, changed.change) == (
+            record_pb2.OBJECT_KIND_ACCOUNT,
+            record_pb2.CHANGE_KIND_DESTROYED,
+        ):
+            event.state = tokens.encode_state(state.end)
+        yield event
+
+
+def _choose_cause(record: FeedRecord, message: FeedObject) -> change_pb2.ChangeCause.ValueType:
+    # The older messages that a delivery moves to another thread must not look like new mail.
+    if message.previous_thread and message.change == record_pb2.CHANGE_KIND_UPDATED:
+        return change_pb2.CHANGE_CAUSE_THREAD_MERGED
+    if record.cause == change_pb2.CHANGE_CAUSE_APPENDED and any(
+        each.role == common_pb2.MAILBOX_ROLE_DRAFTS for each in message.mailboxes
+    ):
+        return change_pb2.CHANGE_CAUSE_DRAFT_SAVED
+    return change_pb2.ChangeCause.ValueType(record.cause)
+
+
+def _convert_mailbox(record: FeedMailboxRecord) -> pb.FeedMailbox:
+    return pb.FeedMailbox(
+        mailbox_id=tokens.format_mailbox_id(record.mailbox),
+        role=common_pb2.MailboxRole.ValueType(record.role),
+    )

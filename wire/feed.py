@@ -1,0 +1,120 @@
+"""The filter, the heartbeat and the errors of the cluster's feed, which nodes and routers share."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import xxhash
+
+from mailraft.v1 import change_pb2, common_pb2, feed_pb2
+from mailraft.wire import errors, limits, name_search
+from mailraft.wire.server import account_scope
+
+HEARTBEAT_S = 5.0
+FILTER_VALUES_MAX = 1_000
+RESYNCHRONIZE = (
+    "to resynchronize, call WatchFeed without a cursor, keep its first cursor, read the accounts "
+    "again, and resume from that cursor"
+)
+_TYPES = (
+    common_pb2.OBJECT_TYPE_ACCOUNT,
+    common_pb2.OBJECT_TYPE_MAILBOX,
+    common_pb2.OBJECT_TYPE_MESSAGE,
+)
+
+
+def make_invalid_cursor_error(cause: str) -> errors.StateTooOldError:
+    return errors.StateTooOldError(
+        f"the cursor is no longer valid, because {cause}; {RESYNCHRONIZE}"
+    )
+
+
+class EventFilter:
+    """A validated FeedFilter, confined to the accounts that the caller may read.
+
+    The constructor raises BAD_FIELD or ACCOUNT_NOT_ALLOWED for a value that can never match, which
+    would otherwise look like an absence of mail.
+    """
+
+    def __init__(self, requested: feed_pb2.FeedFilter, scope: account_scope.AccountScope) -> None:
+        for field, values in requested.ListFields():
+            if len(values) > FILTER_VALUES_MAX:
+                raise _make_field_error(field.name, f"has more than {FILTER_VALUES_MAX} elements")
+        self._scope = scope
+        self._causes = _parse_values(
+            "causes", requested.causes, change_pb2.ChangeCause.values()[1:]
+        )
+        self._kinds = _parse_values("kinds", requested.kinds, change_pb2.ChangeKind.values()[1:])
+        self._types = _parse_values("types", requested.types, _TYPES)
+        self._roles = _parse_values(
+            "mailbox_roles", requested.mailbox_roles, common_pb2.MailboxRole.values()
+        )
+        self._account_ids = frozenset(map(self._parse_account_id, requested.account_ids))
+        self._domains = frozenset(map(self._parse_domain, requested.domains))
+
+    def compute_digest(self) -> int:
+        """Return a 64-bit hash that ignores the order of the values, or 0 for an empty filter."""
+        lists = (
+            self._causes,
+            self._kinds,
+            self._types,
+            self._roles,
+            self._account_ids,
+            self._domains,
+        )
+        if not any(lists):
+            return 0
+        return xxhash.xxh3_64_intdigest(ascii([sorted(each) for each in lists]).encode())
+
+    def matches_account(self, account_id: str) -> bool:
+        if name_search.is_hidden(account_id) or account_id not in self._scope:
+            return False
+        if not (self._account_ids or self._domains):
+            return True
+        return (
+            account_id in self._account_ids or name_search.get_domain(account_id) in self._domains
+        )
+
+    def matches_event(self, event: feed_pb2.FeedEvent) -> bool:
+        """Return whether an event meets all conditions other than those on its account."""
+        conditions = (
+            (self._causes, event.cause),
+            (self._kinds, event.kind),
+            (self._types, event.type),
+        )
+        if any(allowed and value not in allowed for allowed, value in conditions):
+            return False
+        return not self._roles or any(
+            each.role in self._roles for each in (*event.mailboxes, *event.removed_from)
+        )
+
+    def _parse_account_id(self, account_id: str) -> str:
+        if not 1 <= len(account_id.encode()) <= limits.ACCOUNT_ID_MAX_BYTES:
+            raise _make_field_error(
+                "account_ids", f"an ID must have 1 to {limits.ACCOUNT_ID_MAX_BYTES} bytes"
+            )
+        self._scope.check(account_id)
+        return account_id
+
+    def _parse_domain(self, text: str) -> str:
+        try:
+            [domain] = account_scope.normalize_domains([text])
+        except ValueError as error:
+            raise _make_field_error("domains", str(error)) from None
+        # A pattern can match some accounts of any domain.
+        if self._scope.domains and not self._scope.patterns and domain not in self._scope.domains:
+            raise errors.AccountNotAllowedError(
+                f"the certificate does not allow access to {domain}"
+            )
+        return domain
+
+
+def _parse_values(field: str, values: Collection[int], known: Collection[int]) -> frozenset[int]:
+    for value in values:
+        if value not in known:
+            raise _make_field_error(field, f"the feed has no events with the value {value}")
+    return frozenset(values)
+
+
+def _make_field_error(field: str, problem: str) -> errors.BadFieldError:
+    return errors.BadFieldError(fields={f"filter.{field}": problem})
