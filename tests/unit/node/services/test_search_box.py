@@ -2,7 +2,7 @@
 
 import pytest
 
-from mailraft.client import Client, errors
+from mailraft.client import Client, Recipient, errors
 from mailraft.node.services.reading import snippets
 from mailraft.v1.search_pb2 import MessageFilter
 from served_node import serve_node
@@ -30,7 +30,7 @@ def account(client):
         ("From: anna@x.example", "A new printer comes on Monday."),
         ("From: anna@x.example", "The printer works."),
     ]:
-        client.deliver(f"{header}\r\nSubject: Help\r\n\r\n{text}\r\n".encode(), name)
+        client.deliver(f"{header}\r\nSubject: Help\r\n\r\n{text}\r\n".encode(), [name])
     return name
 
 
@@ -59,21 +59,21 @@ def test_no_row_lacks_its_snippet(client, account, monkeypatch):
     search = {"search": "printer", "snippets": True}
     page = client.query_messages(account, **search)
     assert (len(page.rows), page.limit, page.total) == (1, 1, 4)
-    client.deliver(b"Subject: a\r\n\r\nPRINTER\r\n", account)
+    client.deliver(b"Subject: a\r\n\r\nPRINTER\r\n", [account])
     changes = client.list_query_changes(account, since_state=page.state, **search)
     assert [*map(_list_highlights, changes.added)] == [["PRINTER"]]
-    client.deliver(b"Subject: b\r\n\r\nprinter\r\n", account)
+    client.deliver(b"Subject: b\r\n\r\nprinter\r\n", [account])
     with pytest.raises(errors.LimitReachedError):
         client.list_query_changes(account, since_state=page.state, **search)
 
 
 def test_changes_are_refused_if_the_search_has_changed_its_meaning(client, account):
     """A renamed parent or a new day changes a list without changing any message."""
-    parent = client.create_mailbox(account, "Work").mailbox
-    child = client.create_mailbox(account, "Old Tickets", parent_id=parent.id).mailbox
+    parent = client.create_mailbox(account, "Work")
+    child = client.create_mailbox(account, "Old Tickets", parent_id=parent.id)
     search = 'in:"work/old tickets"'
     state = client.query_messages(account, None, search=search).state
-    client.deliver(b"Subject: a\r\n\r\n", account, mailbox=child.id)
+    client.deliver(b"Subject: a\r\n\r\n", [Recipient(account, [child.id])])
     assert (
         len(client.list_query_changes(account, None, since_state=state, search=search).added) == 1
     )
