@@ -154,6 +154,7 @@ class Description(SettingsTable):
     port: int = Field(default=7400, ge=1024, le=65_000)
     pop3: bool = False
     submissions: bool = False  # This is submission on port 465, which a new description enables.
+    grpc: bool = True  # Each host runs a gateway process for the gRPC API.
     backup: BackupDescription | None = None
     node: Settings
     gateway: Settings

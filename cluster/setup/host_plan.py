@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from mailraft.cluster.setup.description import BackupDescription, Description, HostDescription
 from mailraft.cluster.setup.membership import list_nodes_at
 from mailraft.v1 import cluster_pb2
+from mailraft.wire import feature_levels
 
 # Below this feature level, a node may run 0.4.0 or be downgraded to it. That release rejects the
 # gateway and backup roles, and the node settings of later releases.
@@ -47,6 +48,12 @@ class HostPlan:
         """Whether the host runs a web process."""
         is_supported = self.cluster_map.feature_level >= WEB_FEATURE_LEVEL
         return is_supported and self.description.has_web(self.host)
+
+    @property
+    def has_grpc_gateway(self) -> bool:
+        """Whether the host runs a gateway process with the gRPC listener."""
+        is_supported = self.cluster_map.feature_level >= feature_levels.GATEWAY_CALLS
+        return is_supported and self.description.grpc and not self.host.witness
 
     @property
     def servers(self) -> list[str]:

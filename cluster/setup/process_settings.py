@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from mailraft.cluster import toml_format
+from mailraft.cluster.control.topology.addresses import split_address
 from mailraft.cluster.errors import SettingsError
 from mailraft.cluster.ops.certs import web_key
 from mailraft.cluster.process import settings
@@ -30,6 +31,9 @@ from mailraft.wire import feature_levels
 TLS_CERTIFICATE, TLS_KEY = "tls/fullchain.pem", "tls/privkey.pem"
 ROUTER_METRICS_PORT, NODE_METRICS_PORT, GATEWAY_METRICS_PORT = 7500, 7501, 7511
 WEB_METRICS_PORT = 7521
+GRPC_METRICS_PORT = 7522
+# The gateway for the gRPC API takes all settings of the others, except those with these prefixes.
+_MAIL_LISTENER_PREFIXES = ("imap_", "imaps_", "pop3", "managesieve_", "tls_", "proxy_protocol_")
 # The Postfix settings of the bundle refer to these listeners.
 POSTFIX_LISTENERS = {
     "lmtp_address": "127.0.0.1:2424",
@@ -132,7 +136,40 @@ def _render_gateways(plan: HostPlan, source: Path) -> Iterator[RenderedProcess]:
             "certificate": "gateway",
             **_build_common(_get_file_stem("gateway", number), GATEWAY_METRICS_PORT + index),
         }
-        yield _render("gateway", number, fixed, defaults, custom, source)
+        yield _render("gateway", number, fixed, defaults, _omit(custom, ("grpc_",)), source)
+    if plan.has_grpc_gateway:
+        yield _render_grpc_gateway(plan, defaults, custom, source)
+
+
+def _render_grpc_gateway(
+    plan: HostPlan, defaults: Mapping[str, Any], custom: Mapping[str, Any], source: Path
+) -> RenderedProcess:
+    """Render the gateway that has the gRPC listener, and no listener that faces the internet."""
+    fixed = {
+        "server": ",".join(plan.servers),
+        "domains": plan.description.domains,
+        "certificate": "gateway",
+        # The key of a router would give every host the rights of an operator.
+        "grpc_certificate": f"node-{plan.nodes[0].id}",
+        **_build_common("gateway-grpc", GRPC_METRICS_PORT),
+    }
+    own_defaults = _omit(defaults, _MAIL_LISTENER_PREFIXES)
+    own_defaults["grpc_address"] = plan.host.format_address(_choose_grpc_port(plan))
+    own_custom = _omit(custom, _MAIL_LISTENER_PREFIXES)
+    return _render("gateway", "grpc", fixed, own_defaults, own_custom, source)
+
+
+def _choose_grpc_port(plan: HostPlan) -> int:
+    """Return the first port below the router's standard port that the host does not use."""
+    used = {split_address(each.address)[1] for each in plan.nodes}
+    used.update(choose_peer_ports(plan.nodes).values())
+    if address := (plan.host.router or {}).get("listen_address"):
+        used.add(split_address(address)[1])
+    return next(port for port in range(plan.description.port - 2, 0, -1) if port not in used)
+
+
+def _omit(values: Mapping[str, Any], prefixes: tuple[str, ...]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if not name.startswith(prefixes)}
 
 
 def _render_web(plan: HostPlan, source: Path) -> RenderedProcess:
@@ -184,13 +221,13 @@ def _build_common(stem: str, metrics_port: int) -> dict[str, Any]:
     }
 
 
-def _get_file_stem(kind: ServiceKind, number: int) -> str:
-    return f"{kind}-{number}" if number else kind
+def _get_file_stem(kind: ServiceKind, instance: int | str) -> str:
+    return f"{kind}-{instance}" if instance else kind
 
 
 def _render(
     kind: ServiceKind,
-    number: int,
+    instance: int | str,
     fixed: Mapping[str, Any],
     defaults: Mapping[str, Any],
     custom: Mapping[str, Any],
@@ -212,7 +249,7 @@ def _render(
                 "use a TCP address, or set hosts.NAME.gateways to 1",
             )
     directory = WEB_SETTINGS_DIRECTORY if kind == "web" else SETTINGS_DIRECTORY
-    stem = f"{directory}/{_get_file_stem(kind, number)}"
+    stem = f"{directory}/{_get_file_stem(kind, instance)}"
     in_file = {name: value for name, value in values.items() if name not in in_environment}
     files = {f"{stem}.toml": _HEADER + toml_format.format_document(in_file)}
     if in_environment:
@@ -222,12 +259,12 @@ def _render(
     paths = _find_paths([getattr(loaded, name) for name in custom])
     referenced = tuple(each for each in paths if not each.is_absolute())
     service = Service(
-        unit=f"mailraft-{kind}@{number}.service" if number else f"mailraft-{kind}.service",
+        unit=f"mailraft-{kind}@{instance}.service" if instance else f"mailraft-{kind}.service",
         kind=kind,
         config=f"{stem}.toml",
         inputs=tuple(files),
         ready_url=f"http://{values['metrics_address']}/readyz",
-        node=number if kind == "node" else 0,
+        node=int(instance) if kind == "node" else 0,
     )
     return RenderedProcess(service, files, referenced, values)
 

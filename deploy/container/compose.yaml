@@ -1,16 +1,18 @@
-# UNTESTED: no container engine runs where mailraft is developed. Three nodes, a router and a gateway
-# run on one machine for evaluation. In production, give each node its own host. First run these
-# commands in this directory:
+# UNTESTED: no container engine runs where mailraft is developed. Three nodes, a router and two
+# gateways run on one machine for evaluation. In production, give each node its own host. First
+# run these commands in this directory:
 #
 #     mailraft config map map.json --node 1=node-1:7400 --node 2=node-2:7400 --node 3=node-3:7400
 #     mailraft certs init --dir authority --nodes 3
 #     for name in node-1 node-2 node-3 router gateway; do
 #         install -D -m 0600 -t certs/$name authority/ca.pem authority/$name.pem authority/$name.key
 #     done
+#     mailraft certs issue grpc --role router --dir authority
+#     install -D -m 0600 -t certs/grpc authority/ca.pem authority/grpc.* authority/gateway.*
 #     sudo install -D -m 0600 -t tls /etc/letsencrypt/live/mail.example.org/*.pem
 #     sudo chown -R 10001 certs tls
 #
-# Each process gets only its own key. `authority` holds the keys of the certificate authority and
+# Each process gets only its own keys. `authority` holds the keys of the certificate authority and
 # of the operators. No container mounts it, and it is best stored elsewhere.
 name: mailraft
 
@@ -23,7 +25,7 @@ x-process: &process
   security_opt: ["no-new-privileges:true"]
   ulimits:
     nofile: 65536
-  # Only the router and the gateway publish ports. All processes share a private network.
+  # Only `router` and `gateway` publish ports. All processes share a private network.
   networks: [cluster]
 
 x-environment: &environment
@@ -94,6 +96,25 @@ services:
     volumes:
       - ./map.json:/etc/mailraft/map.json:ro
       - ./certs/router:/etc/mailraft/certs:ro
+  # The router forwards the calls that log in, deliver to an address and send mail to this gateway.
+  # It has the key of a router, so mail clients must not reach it. To send to other servers, give
+  # both gateways MAILRAFT_SMTP_RELAY.
+  grpc:
+    <<: *process
+    command: [gateway]
+    environment:
+      MAILRAFT_SERVER: node-1:7400,node-2:7400,node-3:7400
+      MAILRAFT_CERTS_FOLDER: /etc/mailraft/certs
+      MAILRAFT_METRICS_ADDRESS: 127.0.0.1:9400
+      MAILRAFT_GRPC_ADDRESS: 0.0.0.0:7400
+      MAILRAFT_GRPC_ADVERTISE_ADDRESS: grpc:7400
+      MAILRAFT_GRPC_CERTIFICATE: grpc
+    healthcheck:
+      <<: *healthcheck
+      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9400/readyz')"]
+    volumes:
+      - ./certs/grpc:/etc/mailraft/certs:ro
+      - /tmp
   gateway:
     <<: *process
     command: [gateway]

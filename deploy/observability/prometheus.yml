@@ -15,6 +15,9 @@ scrape_configs:
         labels: {process: node}
       - targets: ["127.0.0.1:7511"]
         labels: {process: gateway}
+      # Remove this for a host without the gateway process for the gRPC API:
+      - targets: ["127.0.0.1:7522"]
+        labels: {process: gateway}
       # Remove this for a host without a web process:
       - targets: ["127.0.0.1:7521"]
         labels: {process: web}

@@ -51,12 +51,15 @@ class ApiSite:
         self._stack.push_async_callback(channel.close)
         return channel
 
-    async def start_gateway(self, **options: Any) -> Gateway:
+    async def start_gateway(
+        self, *, certificate: str = "router", advertise_address: str = "", **options: Any
+    ) -> Gateway:
         """Start a gateway with the given fields of GatewayOptions, and wait until it is ready."""
         listener = GrpcOptions(
             "127.0.0.1:0",
             [self.addresses["node"]],
-            credentials.Credentials(self.certs, "router"),
+            credentials.Credentials(self.certs, certificate),
+            advertise_address,
             audit_file=self.directory / "gateway.audit.jsonl",
             drain_s=0,
         )

@@ -64,6 +64,16 @@ _NODE, _GATEWAY = "node-1", "gateway"
 _HOOK = {"url": "http://127.0.0.1:1/", "secret_file": "missing"}
 BROKEN_SETTINGS = {
     "another key": BrokenSetting(_NODE, "does not match", damage=_swap_key),
+    "listener with the role gateway": BrokenSetting(
+        _GATEWAY,
+        "needs the role router or node",
+        {"grpc_address": "127.0.0.1:0", "grpc_certificate": "gateway"},
+    ),
+    "listener without an address to advertise": BrokenSetting(
+        _GATEWAY,
+        "grpc_advertise_address",
+        {"grpc_address": "127.0.0.1:0", "grpc_advertise_address": "[::]:7398"},
+    ),
     "no map": BrokenSetting(_NODE, "map_file", {"map_file": "missing"}),
     "not in the map": BrokenSetting(_NODE, "has no node 2", {"node": 2}),
     "data of another node": BrokenSetting(_NODE, "to node 2", damage=_create_store(None, 2)),

@@ -149,7 +149,7 @@ class LoopbackHost:
         replaced = {
             name: self.locate(values[name]) for name in {"audit_file", "data_dir"} & set(values)
         }
-        if service.kind == "gateway":
+        if service.kind == "gateway" and "grpc_address" not in values:
             replaced |= {name: "" for name in values if name.endswith("_address")}
             replaced["imap_address"] = f"{self.address}:{self.imap_port}"
             replaced["lmtp_address"] = f"{self.address}:{self.lmtp_port}"

@@ -158,6 +158,7 @@ def test_local_edits_survive_a_change(site: Site) -> None:
     after = site.list_processes("mail1")
     assert [unit for unit in before if before[unit] != after[unit]] == [
         "mailraft-gateway",
+        "mailraft-gateway@grpc",
         "mailraft-web",
     ]
     settings = host.run("cat /etc/mailraft/gateway.toml")
@@ -342,7 +343,7 @@ def test_more_processes_and_backups_after_an_interruption(site: Site) -> None:
     )
     print(host.run("cat log; sh mail4.bundle"))
     assert sorted(site.list_processes("mail4")) == [
-        *("mailraft-backup", "mailraft-gateway", "mailraft-gateway@2"),
+        *("mailraft-backup", "mailraft-gateway", "mailraft-gateway@2", "mailraft-gateway@grpc"),
         *("mailraft-node@4", "mailraft-node@5", "mailraft-web"),
     ]
     site.deliver("mail4", "mail4")

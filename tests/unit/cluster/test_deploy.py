@@ -140,10 +140,11 @@ def test_each_container_has_its_own_key_only(tmp_path: Path) -> None:
     services = re.findall(r"^  ([a-z0-9-]+):\n    <<: \*process$", COMPOSE, re.MULTILINE)
     mounted = re.findall(r"- \./(\S+):/etc/mailraft/certs:ro", COMPOSE)
     assert mounted == [f"certs/{name}" for name in services]
-    assert len(services) == 5
+    assert len(services) == 6
     for name in services:
         files = sorted(each.name for each in (tmp_path / "certs" / name).iterdir())
-        assert files == ["ca.pem", f"{name}.key", f"{name}.pem"]
+        as_gateway = ["gateway.key", "gateway.pem"] if name == "grpc" else []
+        assert files == ["ca.pem", *as_gateway, f"{name}.key", f"{name}.pem"]
     others = re.findall(r"- (\./\S+?):", COMPOSE)
     assert {each for each in others if not each.startswith("./certs/")} == {"./map.json", "./tls"}
 
@@ -159,6 +160,15 @@ def test_the_gateway_accepts_its_environment(monkeypatch: pytest.MonkeyPatch) ->
     for name, value in re.findall(r"(MAILRAFT_\w+): (.+)", COMPOSE.partition("  gateway:")[2]):
         monkeypatch.setenv(name, value)
     assert load(GatewaySettings, None).imaps_address == "0.0.0.0:1993"
+
+
+def test_the_grpc_gateway_accepts_its_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The gateway with the gRPC listener has valid settings, and publishes no port."""
+    service = COMPOSE.partition("  grpc:\n")[2].partition("  gateway:")[0]
+    for name, value in re.findall(r"(MAILRAFT_\w+): (.+)", service):
+        monkeypatch.setenv(name, value)
+    assert load(GatewaySettings, None).grpc_advertise_address == "grpc:7400"
+    assert "ports:" not in service
 
 
 @pytest.mark.parametrize("name", ["node-1", "router"])

@@ -112,10 +112,27 @@ def test_many_cores_get_several_processes(admin: Administrator) -> None:
     nodes, gateways = loaded[:4], loaded[4:8]
     addresses = [address for each in nodes for address in settings.list_listeners(each).values()]
     addresses += [each.metrics_address for each in loaded[4:]]
-    assert len(set(addresses)) == 4 * 3 + 4 + 1
-    assert len({each.audit_file for each in loaded}) == 9
+    assert len(set(addresses)) == 4 * 3 + 5 + 1
+    assert len({each.audit_file for each in loaded}) == 10
     assert all(each.reuse_port and each.log_addresses and each.pop3s_address for each in gateways)
     assert gateways[0].server.startswith(get_address(2))
+
+
+def test_the_grpc_listener_has_its_own_process(admin: Administrator) -> None:
+    """It has the rules of the gateways, but no port for mail clients and no key of a router."""
+    custom = ("--set=gateway.spam_to_junk=true", "--set=gateway.imap_address=[::]:1143")
+    admin.create(*name_hosts(1), "--set=pop3=true", *custom)
+    values = admin.read_settings("mail1", "gateway-grpc")
+    listeners = settings.list_listeners(settings.GatewaySettings(**values))
+    assert listeners.keys() == {"grpc_address", "metrics_address"}
+    assert values["grpc_address"].startswith(get_address(1))
+    assert values["grpc_certificate"] == "node-1"
+    assert values["smtp_relay"] == "127.0.0.1:25"
+    assert values["spam_to_junk"]
+    assert "grpc_address" not in admin.read_settings("mail1", "gateway")
+    assert not [name for name in admin.read_bundle("mail1") if name.endswith("router.key")]
+    admin.setup("--set=grpc=false")
+    assert "gateway-grpc.toml" not in admin.read_bundle("mail1")
 
 
 @pytest.mark.slow
@@ -323,7 +340,9 @@ def test_an_earlier_build_serves_without_a_checkout(
     """Only a new build needs the checkout, and a damaged build is never put into a bundle."""
     admin.create(*name_hosts(1))
     monkeypatch.setattr(program, "_read_project", lambda _: None)
-    assert _list_changes(admin.setup("--set=gateway.spam_to_junk=true")) == [["gateway.toml"]]
+    assert _list_changes(admin.setup("--set=gateway.spam_to_junk=true")) == [
+        ["gateway-grpc.toml", "gateway.toml"]
+    ]
     assert "name it with --source" in admin.read_error("--set=node.trace_address=127.0.0.1:4317")
     [wheel] = admin.directory.glob("programs/*/wheels/*.whl")
     wheel.write_bytes(b"damaged")
