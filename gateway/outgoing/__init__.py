@@ -1,4 +1,4 @@
-"""The mail that Sieve scripts send: redirects, vacation replies, rejections and notifications.
+"""Outgoing mail: submissions, and the redirects, replies and notifications of Sieve scripts.
 
 These modules are pure:
   mail       the incoming and the outgoing message, and the policy of the site
@@ -7,8 +7,12 @@ These modules are pure:
   vacation   decides whether a sender may be answered, and composes the reply
   rejection  composes the notification for `reject`
   notification  composes the mail for `notify`, unless it may loop
+  failure_report  composes the report about the failed recipients of a submission
 
 These modules perform the I/O:
   outbox     puts outgoing mail into the durable queue, and handles its entries
-  smtp       submits one message to the relay
+  release    handles the queue entries of submissions
+  release_status  stores the results of one attempt in the record of a submission
+  relay_transport  divides the recipients of a submission among SMTP transactions
+  smtp       opens a session with the relay, and runs one transaction
 """

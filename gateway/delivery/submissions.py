@@ -1,0 +1,98 @@
+"""Delivers the submissions that need no relay, and registers the handlers of both kinds.
+
+The kind of an entry is chosen when the mail is accepted. A gateway without a relay does not process
+the kind that needs one, so it cannot fail mail that another gateway would send.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import Final
+
+from mailraft.accounts.queue.entries import LOCAL_SUBMIT_KIND, SUBMIT_KIND
+from mailraft.accounts.submissions.records import RecipientState
+from mailraft.accounts.submissions.senders import SenderRules
+from mailraft.client.ids import derive_named_id
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.common.spool import SpoolFullError
+from mailraft.gateway.delivery.service import LocalDelivery
+from mailraft.gateway.outgoing.outbox import Outbox
+from mailraft.gateway.outgoing.relay_transport import RelayTransport
+from mailraft.gateway.outgoing.release import (
+    SUBMISSION_POLICY,
+    SubmissionHandler,
+    SubmissionTransport,
+)
+from mailraft.gateway.outgoing.release_status import ReleaseStatus
+from mailraft.gateway.outgoing.sender_check import SenderCheck
+from mailraft.gateway.outgoing.smtp import SmtpRelay, SmtpReply
+from mailraft.gateway.queue.handler import TemporaryError
+from mailraft.wire import limits
+
+# This exceeds the lifetime of an entry, so a request ID changes only after a long outage.
+_REQUEST_ID_LIFETIME_MS: Final = limits.REQUEST_ID_WINDOW_MS - 86_400_000
+
+
+def register_submission_handlers(
+    outbox: Outbox,
+    relay: SmtpRelay | None,
+    delivery: LocalDelivery,
+    senders: SenderRules,
+    metrics: GatewayMetrics,
+) -> None:
+    """Let the queue of a gateway process the kinds of submissions that it can release."""
+    check = outbox.sender_check
+    transports: dict[str, SubmissionTransport] = {}
+    transports[LOCAL_SUBMIT_KIND] = LocalTransport(delivery, check).send
+    if relay is not None:
+        transports[SUBMIT_KIND] = RelayTransport(relay, outbox.policy.hostname, check).send
+    for kind, transport in transports.items():
+        handler = SubmissionHandler(transport, senders, outbox.policy, metrics)
+        outbox.queue.register(kind, handler, SUBMISSION_POLICY)
+
+
+class LocalTransport:
+    """The transport for the submissions that a gateway without a relay has accepted."""
+
+    def __init__(self, delivery: LocalDelivery, sender_check: SenderCheck) -> None:
+        self._delivery = delivery
+        self._sender_check = sender_check
+
+    async def send(self, status: ReleaseStatus) -> None:
+        """Deliver a submission to its pending recipients. A repeated attempt stores no copy."""
+        claim = status.claim
+        is_trusted = self._sender_check.is_trusted(claim.entry.attributes)
+        chunks = self._sender_check.read_chunks(claim, is_trusted=is_trusted)
+        with self._delivery.budget.open(claim.ref.account_id) as spool:
+            try:
+                async with aclosing(chunks):
+                    async for chunk in chunks:
+                        await spool.write(chunk)
+            except SpoolFullError as error:
+                raise TemporaryError("the gateway cannot buffer the message now") from error
+            claim.check()
+            outcomes = await self._delivery.deliver_to_addresses(
+                status.record.sender,
+                status.record.list_pending(),
+                spool.get_extent_from(0),
+                _derive_request_id(status),
+            )
+        for each in outcomes:
+            code, _, text = each.reply.partition(" ")
+            if each.outcome == "delivered" and each.forwarded_count and not each.accepted:
+                status.add([each.address], RecipientState.RELAYED, "2.0.0", "the mail is forwarded")
+            else:
+                status.add_reply(
+                    [each.address], SmtpReply(int(code), text), RecipientState.DELIVERED
+                )
+        await status.store_sent()
+
+
+def _derive_request_id(status: ReleaseStatus) -> bytes:
+    """Return the same ID in every attempt, with a time that the store still accepts."""
+    start_ms = max(status.record.send_at_ms, status.record.created_ms)
+    age_ms = max(status.claim.read_clock_ms() - start_ms, 0)
+    time_ms = start_ms + age_ms - age_ms % _REQUEST_ID_LIFETIME_MS
+    # Two accounts can have the same submission ID, and a rename changes the account's name.
+    name = f"{status.record.submission_id} {status.claim.entry.nonce}"
+    return derive_named_id(time_ms.to_bytes(6), name)

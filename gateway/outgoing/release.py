@@ -1,0 +1,104 @@
+"""The queue handler of submissions, which hands them to the relay or to local delivery."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from mailraft.accounts.domains.suspension import DomainSuspendedError
+from mailraft.accounts.queue.entries import QueueEntry
+from mailraft.accounts.submissions.records import RecipientState, read_record
+from mailraft.accounts.submissions.senders import SenderRules
+from mailraft.client import errors
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.outgoing.mail import OutgoingPolicy
+from mailraft.gateway.outgoing.outbox import list_recipients
+from mailraft.gateway.outgoing.release_status import ReleaseStatus
+from mailraft.gateway.queue.claim import Claim
+from mailraft.gateway.queue.handler import Completion, PermanentError, QueuePolicy, TemporaryError
+from mailraft.wire.addresses import MailAddress
+
+# A user waits for this mail, so that of a dead gateway is found sooner than other entries.
+SUBMISSION_POLICY: Final = QueuePolicy(
+    concurrency=16, poll_interval_s=5.0, claim_s=30.0, checks_store_clock=True
+)
+
+# A transport sends the mail to the pending recipients, and adds a result for each of them. If it
+# raises TemporaryError or PermanentError, that applies to those without a result.
+SubmissionTransport = Callable[[ReleaseStatus], Awaitable[None]]
+
+
+class SubmissionHandler:
+    """Releases the submissions of one kind through a transport."""
+
+    def __init__(
+        self,
+        transport: SubmissionTransport,
+        senders: SenderRules,
+        policy: OutgoingPolicy,
+        metrics: GatewayMetrics,
+    ) -> None:
+        self._transport = transport
+        self._senders = senders
+        self._policy = policy
+        self._metrics = metrics
+
+    def describe(self, entry: QueueEntry) -> str:
+        """Return the size of a submission, and the domain of a recipient who still waits for it."""
+        text = f"size={entry.size_bytes}"
+        if pending := list_recipients(entry):
+            text += f", domain={MailAddress.parse(pending[0]).domain}"
+        return text
+
+    async def handle(self, claim: Claim) -> Completion:
+        """Send a submission to its pending recipients, and store the status of each."""
+        status = await self._read_status(claim)
+        if status is None:
+            raise PermanentError("the submission has no record")
+        pending = status.record.list_pending()
+        if not pending:
+            return Completion("no recipient was pending")
+        try:
+            await self._senders.check_record(claim.ref.account_id, status.record)
+            await self._transport(status)
+        except errors.SenderNotAllowedError as error:
+            status.add(pending, RecipientState.FAILED, "5.7.1", str(error))
+        except PermanentError as error:
+            status.add(pending, RecipientState.FAILED, "5.6.0", str(error))
+        except (TemporaryError, DomainSuspendedError) as error:
+            status.add(pending, RecipientState.DEFERRED, "4.0.0", str(error))
+            await status.store_all()
+            raise
+        await status.store_all()
+        summary = _summarize(status)
+        if status.record.is_pending:
+            raise TemporaryError(summary)
+        if all(each.state is RecipientState.FAILED for each in status.results.values()):
+            raise PermanentError(summary)
+        return Completion(summary)
+
+    async def abandon(self, claim: Claim, reason: str) -> str:
+        """Fail the recipients that are still pending, and report that to the sender."""
+        status = await self._read_status(claim)
+        if status is None:
+            return "the mail was not sent"
+        for each in status.record.recipients:
+            if each.state.is_pending:
+                detail = f"the mail has expired in the queue: {each.detail or reason}"
+                status.add([each.address], RecipientState.FAILED, "4.4.7", detail)
+        await status.store_all()
+        return "a report was stored in the INBOX"
+
+    async def _read_status(self, claim: Claim) -> ReleaseStatus | None:
+        record = await read_record(claim.client, claim.ref.account_id, claim.ref.entry_id)
+        if record is None:
+            return None
+        return ReleaseStatus(claim, record, self._policy, self._metrics)
+
+
+def _summarize(status: ReleaseStatus) -> str:
+    """Return the number of recipients with each result, together with one of their replies."""
+    counts = Counter(each.state for each in status.results.values())
+    details = {each.state: each.detail for each in status.results.values()}
+    return "; ".join(f"{counts[state]} {state}: {details[state]}" for state in sorted(counts))

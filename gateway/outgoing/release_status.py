@@ -1,0 +1,152 @@
+"""Stores the results of one attempt to release a submission.
+
+The record, and not the queue entry, says who still needs the mail. Its writes do not depend on the
+claim, so that even a gateway that has lost its claim records what it has sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from mailraft.accounts.conflicts import retry_on_conflict
+from mailraft.accounts.retry import write_once
+from mailraft.accounts.submissions import records
+from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
+from mailraft.client import ChangeCause, NewMessage, errors
+from mailraft.gateway.common.metrics import GatewayMetrics
+from mailraft.gateway.outgoing.failure_report import compose_failure_report
+from mailraft.gateway.outgoing.mail import IncomingMail, OutgoingPolicy
+from mailraft.gateway.outgoing.reports import RETURNED_HEADER_MAX_BYTES
+from mailraft.gateway.outgoing.smtp import SmtpReply
+from mailraft.gateway.queue.claim import Claim, ClaimLostError, MissingChunkError
+
+log = logging.getLogger(__name__)
+
+_RETRY_S: Final = 0.5
+_SENT: Final = (RecipientState.RELAYED, RecipientState.DELIVERED)
+
+
+class ReleaseStatus:
+    """The record of a claimed submission, and the results of this attempt by address."""
+
+    def __init__(
+        self,
+        claim: Claim,
+        record: SubmissionRecord,
+        policy: OutgoingPolicy,
+        metrics: GatewayMetrics,
+    ) -> None:
+        self.claim = claim
+        self.record = record
+        self.results: dict[str, RecipientRecord] = {}
+        self._policy = policy
+        self._metrics = metrics
+        self._is_current = True
+
+    def add(
+        self, addresses: Iterable[str], state: RecipientState, status_code: str, detail: str
+    ) -> None:
+        """Note the result for some recipients, unless they already have one."""
+        result = records.build_status("", state, status_code, detail)
+        for address in addresses:
+            self.results.setdefault(address, replace(result, address=address))
+
+    def add_reply(
+        self,
+        addresses: Iterable[str],
+        reply: SmtpReply,
+        success: RecipientState = RecipientState.RELAYED,
+    ) -> None:
+        """Note the final SMTP reply for some recipients."""
+        failure = RecipientState.FAILED if reply.is_permanent else RecipientState.DEFERRED
+        self.add(
+            addresses, success if reply.is_positive else failure, reply.status_code, str(reply)
+        )
+
+    async def store_sent(self) -> None:
+        """Store who has the mail, and outlast an outage of the store, which would repeat it.
+
+        The timeout of the attempt limits the wait.
+        """
+        sent = {address: each for address, each in self.results.items() if each.state in _SENT}
+        while True:
+            try:
+                return await retry_on_conflict("the submission", partial(self._store, sent))
+            except errors.AccountNotFoundError:
+                raise ClaimLostError("the account has been deleted") from None
+            except errors.MailraftError as error:
+                log.debug("%s: cannot store the status yet: %s", self.claim.ref.entry_id, error)
+                await asyncio.sleep(_RETRY_S)
+
+    async def store_all(self) -> None:
+        """Store all results. Failures and their report are one write, so it appears only once."""
+        await retry_on_conflict("the submission", partial(self._store, self.results))
+        self.claim.entry.attributes["recipients"] = "\n".join(self.record.list_pending())
+
+    async def _store(self, results: Mapping[str, RecipientRecord]) -> None:
+        client = self.claim.client
+        account_id = self.claim.ref.account_id
+        if not self._is_current:
+            stored = await records.read_record(client, account_id, self.record.submission_id)
+            if stored is None:
+                raise ClaimLostError("the record of the submission has been removed")
+            self.record = stored
+        recipients = []
+        applied = []
+        for old in self.record.recipients:
+            new = _apply_result(old, results[old.address]) if old.address in results else old
+            recipients.append(new)
+            if new is not old:
+                applied.append(results[old.address])
+        if not applied:
+            return
+        record = replace(self.record, recipients=tuple(recipients))
+        changes = [records.build_put(record)]
+        self._is_current = False
+        if failures := [each for each in applied if each.state is RecipientState.FAILED]:
+            await write_once(
+                client.append,
+                account_id,
+                [NewMessage(await self._compose_report(failures))],
+                documents=changes,
+                ignore_quota=True,  # The Sent copy itself may have filled the account.
+                cause=ChangeCause.DELIVERED,
+            )
+            self.record = record
+        else:
+            etag = await write_once(client.write_documents, account_id, changes)
+            self.record = replace(record, etag=etag)
+            self._is_current = True
+        for each in applied:
+            self._metrics.submission_recipients.labels(each.state.value).inc()
+
+    async def _compose_report(self, failures: Sequence[RecipientRecord]) -> bytes:
+        beginning = b""
+        with suppress(MissingChunkError):
+            async with aclosing(self.claim.read_chunks()) as chunks:
+                beginning = await anext(chunks, b"")
+        header = beginning[:RETURNED_HEADER_MAX_BYTES].partition(b"\r\n\r\n")[0] + b"\r\n"
+        sender = self.record.sender
+        submission_id = self.record.submission_id
+        time_s = self.claim.read_clock_ms() / 1000
+        original = IncomingMail(sender, sender, header, submission_id.encode(), time_s)
+        return await asyncio.to_thread(
+            compose_failure_report, original, self._policy, submission_id, failures
+        )
+
+
+def _apply_result(old: RecipientRecord, result: RecipientRecord) -> RecipientRecord:
+    """Return the new status of a recipient, or `old` itself if it does not change."""
+    if old.state is RecipientState.CANCELLED and result.state in _SENT:
+        return result  # An operator has deleted the entry after its claim had expired.
+    if not old.state.is_pending or replace(result, time_ms=old.time_ms) == old:
+        return old
+    if old.reported_state and result.state is RecipientState.RELAYED:
+        return replace(old, state=RecipientState(old.reported_state), reported_state="")
+    return result
