@@ -1,86 +1,54 @@
-"""Follows the change feed of every shard, and posts each new message to a webhook as JSON.
+"""Posts each message that is delivered to any account to a webhook as JSON.
 
-A cursor is saved only after the webhook has accepted everything before it, so a restart misses no
+The cursor is saved only after the webhook has accepted everything before it, so a restart misses no
 mail. It can repeat some, which the receiver recognizes by the field `id`.
 """
 
 import argparse
-import asyncio
 import json
 import logging
 import os
+import time
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from urllib.parse import SplitResult, urlsplit
 
-from mailraft.client import AsyncClient, MessageView, errors, get_incarnation
-from mailraft.v1.change_pb2 import CHANGE_KIND_CREATED, ShardChange
-from mailraft.v1.common_pb2 import OBJECT_TYPE_MESSAGE
+from mailraft.client import ChangeCause, Client, MessageView, errors
+from mailraft.v1.feed_pb2 import FeedEvent
 
 log = logging.getLogger("webhook")
 
-TIMEOUT_S, RETRY_MAX_S = 10, 60
+TIMEOUT_S = 10
+RETRY_S = 2
 
 
-async def follow_cluster(server: str, certs: Path, url: SplitResult, cursors: Path) -> None:
-    async with AsyncClient(server, certs=certs) as mail, asyncio.TaskGroup() as tasks:
-        shards = (await mail.cluster_map()).shards
-        waiting = {each.id: each.origin.parent_shard for each in shards}
-
-        def start_children(parent: int) -> None:
-            for shard in [each for each in waiting if waiting[each] == parent]:
-                del waiting[shard]
-                tasks.create_task(follow_shard(shard))
-
-        async def follow_shard(shard: int) -> None:
-            cursor_file = cursors / f"shard-{shard}"
-            while True:
-                try:
-                    # The client reopens a broken stream by itself.
-                    async for response in mail.watch_shard(shard, load_cursor(cursor_file)):
-                        start_children(shard)  # They have received their cursors by now.
-                        for change in filter(is_new_message, response.changes):
-                            await announce(mail, change, url)
-                        await asyncio.to_thread(save_cursor, cursor_file, response.cursor)
-                except errors.StateTooOldError as error:
-                    if "child_shard" not in error.metadata:
-                        raise
-                    # The shard was split, and both sides continue from the same position.
-                    child = int(error.metadata["child_shard"])
-                    save_cursor(cursors / f"shard-{child}", error.metadata["child_cursor"])
-                    save_cursor(cursor_file, error.metadata["cursor"])
-                    waiting[child] = shard
-
-        start_children(0)  # These shards were not split off another one.
+def follow(mail: Client, url: SplitResult, cursor_file: Path) -> None:
+    cursor = cursor_file.read_text() if cursor_file.exists() else ""
+    for response in mail.watch_feed(cursor, causes=[ChangeCause.DELIVERED]):
+        for event in response.events:
+            announce(mail, event, url)
+        save_cursor(cursor_file, response.cursor)
 
 
-def is_new_message(change: ShardChange) -> bool:
-    return change.type == OBJECT_TYPE_MESSAGE and change.kind == CHANGE_KIND_CREATED
-
-
-async def announce(mail: AsyncClient, change: ShardChange, url: SplitResult) -> None:
+def announce(mail: Client, event: FeedEvent, url: SplitResult) -> None:
     """Post a message until the webhook accepts it, unless the message has been deleted."""
-    delay_s = 1
     while True:
         try:
-            return await asyncio.to_thread(post, url, await describe(mail, change))
+            return post(url, describe(mail, event))
         except (errors.MessageNotFoundError, errors.AccountNotFoundError):
             return None
         except (OSError, HTTPException, errors.MailraftError) as error:
-            log.warning("cannot post message %s; retrying in %d s: %s", change.id, delay_s, error)
-        await asyncio.sleep(delay_s)
-        delay_s = min(2 * delay_s, RETRY_MAX_S)
+            log.warning("cannot post message %s; retrying: %s", event.message_id, error)
+        time.sleep(RETRY_S)
 
 
-async def describe(mail: AsyncClient, change: ShardChange) -> dict[str, str]:
-    # An account that is deleted and created again uses the same message IDs.
-    account_id, incarnation = change.account_id, get_incarnation(change.state)
-    account = mail.for_incarnation(account_id, incarnation)
-    message = await account.get_message(account_id, change.id, view=MessageView.FULL)
+def describe(mail: Client, event: FeedEvent) -> dict[str, str]:
+    account = mail.for_incarnation(event.account_id, event.incarnation)
+    message = account.get_message(event.account_id, event.message_id, view=MessageView.FULL)
     return {
-        "id": f"{account_id}/{incarnation}/{message.id}",
-        "account_id": account_id,
+        "id": f"{event.account_id}/{event.incarnation}/{message.id}",
+        "account_id": event.account_id,
         "message_id": message.id,
         "subject": message.derived.envelope.subject,
         "preview": message.derived.preview,
@@ -96,11 +64,6 @@ def post(url: SplitResult, event: dict[str, str]) -> None:
         status = connection.getresponse().status
     if not 200 <= status < 300:
         raise HTTPException(f"the webhook responded with status {status}")
-
-
-def load_cursor(path: Path) -> str:
-    """Return the saved cursor, or an empty one, which starts the feed at the present."""
-    return path.read_text() if path.exists() else ""
 
 
 def save_cursor(path: Path, cursor: str) -> None:
@@ -123,8 +86,10 @@ def main() -> None:
     if options.url.scheme not in ("http", "https") or not options.url.netloc:
         parser.error("the URL must start with http://HOST or https://HOST")
     options.cursors.mkdir(parents=True, exist_ok=True)
-    with suppress(KeyboardInterrupt):
-        asyncio.run(follow_cluster(options.server, options.certs, options.url, options.cursors))
+    if any(options.cursors.glob("shard-*")):
+        log.warning("ignoring the cursors of an earlier release, %s/shard-*", options.cursors)
+    with suppress(KeyboardInterrupt), Client(options.server, certs=options.certs) as mail:
+        follow(mail, options.url, options.cursors / "feed")
 
 
 if __name__ == "__main__":

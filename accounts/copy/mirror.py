@@ -11,7 +11,7 @@ from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.reconciler import Reconciler
 from mailraft.accounts.copy.target import CopySupersededError, CopyTarget
 from mailraft.accounts.documents import Operation
-from mailraft.client import AsyncClient
+from mailraft.client import AsyncClient, ChangeCause
 from mailraft.v1 import account_pb2, message_pb2
 
 __all__ = ["AccountMirror", "CopySupersededError", "finish_handover"]
@@ -40,7 +40,7 @@ class AccountMirror:
 
         self._reconciler = Reconciler(
             LiveSource(client, source),
-            CopyTarget(client, target),
+            CopyTarget(client, target, ChangeCause.RENAMED),
             CopyPolicy(operation=Operation.RENAME),
             CopyResult(target.account_id),
             on_appended=on_appended,

@@ -12,6 +12,7 @@ from mailraft.accounts.documents import JOURNAL_PREFIX
 from mailraft.accounts.retry import write_once
 from mailraft.client import (
     AsyncClient,
+    ChangeCause,
     CheckDocument,
     Consistency,
     DocumentChange,
@@ -48,7 +49,13 @@ async def read_state(client: AsyncClient, account_id: str) -> str:
 class CopyTarget:
     """One incarnation of an account, to which a reconciler writes."""
 
-    def __init__(self, client: AsyncClient, account: account_pb2.Account) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        account: account_pb2.Account,
+        cause: ChangeCause = ChangeCause.RESTORED,
+    ) -> None:
+        self._cause = cause
         self.account_id, self.incarnation = account.account_id, account.incarnation
         self.client = client.for_incarnation(self.account_id, self.incarnation)
         self._is_quota_raised = quota.ATTRIBUTE in account.attributes
@@ -118,6 +125,7 @@ class CopyTarget:
                     mailbox_id,
                     documents=documents,
                     ignore_quota=True,
+                    cause=self._cause,
                 )
             except errors.EtagMismatchError:
                 raise CopySupersededError(self.account_id) from None

@@ -18,7 +18,7 @@ from typing import Final
 
 from mailraft.accounts.addresses.resolver import AddressResolver, DeliveryTarget, LocalRecipient
 from mailraft.accounts.scripts.memory import find_rejection
-from mailraft.client import AsyncClient, NewMessage, Recipient, RecipientReceipt
+from mailraft.client import AsyncClient, ChangeCause, NewMessage, Recipient, RecipientReceipt
 from mailraft.client.ids import derive_id_from_digest
 from mailraft.common.pacing import Pacer
 from mailraft.gateway.auth.accounts import provide_account
@@ -282,6 +282,7 @@ class _Delivery:
                 account_id,
                 [NewMessage(raw, blob_id=blob_id, mailboxes=(mailbox.target,))],
                 quota_grace_bytes=grace_bytes,
+                cause=ChangeCause.DELIVERED,
                 request_id=message.request_id,
                 deadline_s=DEADLINE_S,
             )

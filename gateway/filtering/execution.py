@@ -20,7 +20,7 @@ import logging
 from typing import Final
 
 from mailraft.accounts.retry import write_once
-from mailraft.client import NewMessage, Recipient, RecipientReceipt, errors
+from mailraft.client import ChangeCause, NewMessage, Recipient, RecipientReceipt, errors
 from mailraft.gateway.common.delivery_steps import (
     DEADLINE_S,
     is_replay,
@@ -245,6 +245,7 @@ class FilteredDelivery:
                 self._build_messages(),
                 documents=plan.documents,
                 quota_grace_bytes=self._grace_bytes,
+                cause=ChangeCause.DELIVERED,
                 **options,
             )
         return stored[0].memberships[0].modseq if stored and stored[0].memberships else 0

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from mailraft.accounts.retry import write_once
-from mailraft.client import NewMessage, errors
+from mailraft.client import ChangeCause, NewMessage, errors
 from mailraft.client.ids import derive_named_id
 from mailraft.gateway.common.delivery_steps import DEADLINE_S, require_uncommitted, upload_message
 from mailraft.gateway.common.spool import SpoolBudget
@@ -78,6 +78,7 @@ class SharedDelivery:
                 owner.account_id,
                 [NewMessage(raw, copy.keywords, None, copy.deleted, blob_id)],
                 mailbox.mailbox_id,
+                cause=ChangeCause.DELIVERED,
                 request_id=request_id,
                 deadline_s=DEADLINE_S,
             )

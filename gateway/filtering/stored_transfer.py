@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 from mailraft.accounts.keywords import KeywordSpellings
 from mailraft.accounts.retry import write_once
-from mailraft.client import AsyncClient, Consistency, NewMessage, errors
+from mailraft.client import AsyncClient, ChangeCause, Consistency, NewMessage, errors
 from mailraft.gateway.filtering.mailboxes import MailboxRef, MailboxUnavailableError
 from mailraft.gateway.filtering.shared_delivery import convert_refusals
 from mailraft.gateway.filtering.shared_mailboxes import SharedMailbox
@@ -85,4 +85,10 @@ class StoredMailTransfer:
                 milliseconds=message.internal_time_ms
             )
         copy = NewMessage(raw, keywords, received)
-        await write_once(owner.client.append, owner.account_id, [copy], mailbox.mailbox_id)
+        await write_once(
+            owner.client.append,
+            owner.account_id,
+            [copy],
+            mailbox.mailbox_id,
+            cause=ChangeCause.COPIED,
+        )

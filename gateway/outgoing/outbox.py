@@ -10,7 +10,7 @@ from typing import Final
 
 from mailraft.accounts.queue.entries import CHUNK_BYTES, SMTP_KIND, QueueEntry, holds_only_copy
 from mailraft.accounts.retry import write_once
-from mailraft.client import AsyncClient, DocumentChange, NewMessage
+from mailraft.client import AsyncClient, ChangeCause, DocumentChange, NewMessage
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage, SpoolExtent
 from mailraft.gateway.common.trace_fields import format_trace_fields
 from mailraft.gateway.outgoing.mail import NotSentError, OutgoingMail, OutgoingPolicy
@@ -208,7 +208,9 @@ class Outbox:
 
         async def append(removal: Sequence[DocumentChange]) -> None:
             messages = [NewMessage(blob_id=blob_id)]
-            await write_once(client.append, account_id, messages, documents=removal)
+            await write_once(
+                client.append, account_id, messages, documents=removal, cause=ChangeCause.DELIVERED
+            )
 
         await claim.remove(append)
 

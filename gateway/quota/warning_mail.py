@@ -15,7 +15,7 @@ from typing import Final
 from cachetools import LRUCache, TTLCache
 
 from mailraft.accounts.addresses.resolver import LocalRecipient
-from mailraft.client import AsyncClient, Consistency, DeleteDocument, PutDocument
+from mailraft.client import AsyncClient, ChangeCause, Consistency, DeleteDocument, PutDocument
 from mailraft.gateway.common.metrics import GatewayMetrics
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors
@@ -120,7 +120,13 @@ class QuotaWarnings:
         put = PutDocument(DOCUMENT, b"%d" % level, if_etag=etag, if_absent=document is None)
         if level > last:
             warning = _compose(account, percentage, recipient.final_address, self._host)
-            await mail.append(name, [warning], documents=[put], ignore_quota=self._exceed_quota)
+            await mail.append(
+                name,
+                [warning],
+                documents=[put],
+                ignore_quota=self._exceed_quota,
+                cause=ChangeCause.DELIVERED,
+            )
             self._metrics.quota_warnings.labels("stored").inc()
         elif level < last:
             await mail.write_documents(

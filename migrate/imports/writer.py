@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 
 from mailraft.accounts.keywords import KeywordSpellings
-from mailraft.client import NewMessage
+from mailraft.client import ChangeCause, NewMessage
 from mailraft.client.ids import request_ids
 from mailraft.migrate.imports.account import ImportAccount, find_uid
 from mailraft.migrate.imports.mailboxes import MailboxMapper, TargetMailbox
@@ -127,7 +127,11 @@ class ImportWriter:
         self._state.record_request(request_id, imported)
         try:
             stored = await self._client.append(
-                self._account.name, messages, target.id, request_id=request_id
+                self._account.name,
+                messages,
+                target.id,
+                cause=ChangeCause.IMPORTED,
+                request_id=request_id,
             )
         except (errors.InvalidArgumentError, errors.LimitReachedError) as error:
             self._state.record_response(imported, [])

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, Unpack
 
 from mailraft.accounts.retry import write_once
-from mailraft.client import Ack, AsyncClient, Consistency, DocumentChange, NewMessage
+from mailraft.client import Ack, AsyncClient, ChangeCause, Consistency, DocumentChange, NewMessage
 from mailraft.client.calls import get_request_id
 from mailraft.client.options import WriteArgs
 from mailraft.gateway.common.spool import SpoolBudget, SpooledMessage
@@ -47,6 +47,7 @@ async def write_messages(
     contents: Sequence[SpooledMessage],
     *,
     documents: Sequence[DocumentChange] = (),
+    cause: ChangeCause = ChangeCause.UNSPECIFIED,
 ) -> Sequence[delivery_pb2.AppendedMessage]:
     """Append messages atomically to the target mailbox, uploading the large ones first.
 
@@ -76,6 +77,7 @@ async def write_messages(
             with_contents,
             target,
             documents=documents,
+            cause=cause,
             request_id=get_request_id({}),
         )
         # If the cluster's default level is ACCEPTED, the first response precedes the commit and has

@@ -13,7 +13,14 @@ from typing import Final, NamedTuple
 
 from mailraft.accounts.queue.entries import QueueEntry
 from mailraft.accounts.retry import write_once
-from mailraft.client import Consistency, DeleteDocument, MailraftError, NewMessage, errors
+from mailraft.client import (
+    ChangeCause,
+    Consistency,
+    DeleteDocument,
+    MailraftError,
+    NewMessage,
+    errors,
+)
 from mailraft.gateway.common.spool import Spool, SpoolBudget, SpooledMessage, SpoolFullError
 from mailraft.gateway.imap.mailbox.appends import write_messages
 from mailraft.gateway.imap.mailbox.context import AccountContext
@@ -165,7 +172,13 @@ class CrossAccountTransfer:
             ]
             contents = [each.content for each in originals]
             appended = await write_messages(
-                owner, self._spools, self._mailbox.id, messages, contents, documents=entries
+                owner,
+                self._spools,
+                self._mailbox.id,
+                messages,
+                contents,
+                documents=entries,
+                cause=ChangeCause.COPIED if entry_etags is None else ChangeCause.MOVED,
             )
         new_uids = [each.memberships[0].uid for each in appended]
         self._uid_next = new_uids[-1] + 1

@@ -11,6 +11,8 @@ from mailraft.v1 import change_pb2, common_pb2
 from mailraft.v1 import feed_pb2 as pb
 from mailraft.wire import tokens
 
+_INDIRECT_REMOVALS = (change_pb2.CHANGE_CAUSE_EXPIRED, change_pb2.CHANGE_CAUSE_MAILBOX_DELETED)
+
 
 def convert_record(record: FeedRecord) -> Iterator[pb.FeedEvent]:
     """Yield one event for each object of a record."""
@@ -46,6 +48,11 @@ def _choose_cause(record: FeedRecord, message: FeedObject) -> change_pb2.ChangeC
     # The older messages that a delivery moves to another thread must not look like new mail.
     if message.previous_thread and message.change == record_pb2.CHANGE_KIND_UPDATED:
         return change_pb2.CHANGE_CAUSE_THREAD_MERGED
+    if (
+        message.change == record_pb2.CHANGE_KIND_DESTROYED
+        and record.cause not in _INDIRECT_REMOVALS
+    ):
+        return change_pb2.CHANGE_CAUSE_EXPUNGED  # An append can replace a draft.
     if record.cause == change_pb2.CHANGE_CAUSE_APPENDED and any(
         each.role == common_pb2.MAILBOX_ROLE_DRAFTS for each in message.mailboxes
     ):

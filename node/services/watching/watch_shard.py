@@ -2,19 +2,22 @@
 
 Like Watch, it queues only the ids of changed accounts, and reads their change records when the
 stream can send more. The cursor is a time on the shard's clock up to which all changes were sent,
-so it is valid on every replica. Changes in exactly that millisecond may be sent twice. The cursor
-also identifies the shard's history, because changes that were already sent may be lost after a
-forced recovery from the loss of a majority. Finally, it records the slots that it covers, so that a
-split ends the stream with one cursor for each side.
+so it is valid on every replica. Changes in exactly that millisecond are sent again after a resume.
+The cursor also identifies the cluster and the shard's history, because changes that were already
+sent may be lost by a restore or a forced recovery. Finally, it records the slots that it covers, so
+that a split ends the stream with one cursor for each side.
 """
 
 from __future__ import annotations
 
 import asyncio
 import struct
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from itertools import islice
 from typing import NamedTuple
+
+import xxhash
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import Delete, Effect, Put, View
@@ -26,8 +29,9 @@ from mailraft.node.replica.shard import Replica
 from mailraft.node.services import convert, read_levels, stale_routes, validate
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.watching.changes import TYPES_BY_KIND
+from mailraft.node.services.watching.shard_streams import check_running, wait_for_wakeup
 from mailraft.v1 import change_pb2 as pb
-from mailraft.wire import errors, tokens
+from mailraft.wire import errors, feature_levels, tokens
 from mailraft.wire.server import access
 from mailraft.wire.slots import SLOTS, compute_slot
 
@@ -35,6 +39,7 @@ HEARTBEAT_S = 15.0
 CHECK_INTERVAL_S = 1.0
 # If more accounts than this have unsent changes, all accounts of the shard are scanned instead.
 CHANGED_ACCOUNTS_MAX = 100_000
+REMEMBERED_ACCOUNTS_MAX = 50_000
 SCAN_CHUNK_ACCOUNTS = 50
 CHANGES_PER_RESPONSE_MAX = 1_000
 
@@ -45,6 +50,8 @@ _TIME_BITS = 48
 _END_SLOT = struct.Struct(">H")
 # For the same reason, the number of rewinds follows only after a rewind of the shard's clock.
 _REWINDS = struct.Struct(">I")
+# From feature level 6 on, both are always present, and a hash of the cluster ID follows them.
+_CLUSTER_OFFSET = _END_SLOT.size + _REWINDS.size
 
 
 class WatchShardHandler:
@@ -75,8 +82,11 @@ class WatchShardHandler:
             stale_routes.read_shard_slots(replica, call.node.cluster).stop,
             changes_shard.count_rewinds(point.view),
         )
+        cluster_digest = xxhash.xxh32_digest(call.node.cluster.cluster_id.encode())
         if request.cursor:
-            since = _parse_cursor(request, since.history)
+            since = _parse_cursor(request, since.history, cluster_digest)
+        if call.node.cluster.feature_level >= feature_levels.FEED:
+            since = since._replace(cluster_digest=cluster_digest)
         changes_shard.check_time(point.view, since.translate_time_ms(point.view))
         _check_slots(replica, since, call)
         changed_accounts = _ChangedAccounts(scan_all=bool(request.cursor))
@@ -100,9 +110,9 @@ class WatchShardHandler:
         include_documents: bool,
     ) -> AsyncGenerator[pb.WatchShardResponse, None]:
         view, last_sent_s = replica.view, call.node.now_s()
+        sent = _SentStates()
         while True:
-            if self._stopping.is_set() or replica.stopped:
-                raise errors.ShuttingDownError("this replica is shutting down")
+            check_running(replica, self._stopping)
             if replica.view is not view:  # The replica has installed a snapshot.
                 view = replica.view
                 changed_accounts.scan_all = True
@@ -125,6 +135,7 @@ class WatchShardHandler:
                     changes, after = changes_shard.list_changes_since(
                         replica.view, name, since.translate_time_ms(replica.view), after
                     )
+                    changes = sent.take_unsent(name, changes)
                     if not include_documents:
                         changes = [each for each in changes if not each.change.name]
                     for start in range(0, len(changes), CHANGES_PER_RESPONSE_MAX):
@@ -146,16 +157,17 @@ class _ShardCursor(NamedTuple):
     time_ms: int
     end_slot: int
     rewinds: int = 0
+    cluster_digest: bytes = b""
 
     def translate_time_ms(self, view: View) -> int:
         return changes_shard.translate_time_ms(view, self.time_ms, self.rewinds)
 
     def encode(self) -> str:
         position = _CURSOR.pack(self.history << _TIME_BITS | self.time_ms)
-        if self.end_slot < SLOTS or self.rewinds:
+        if self.end_slot < SLOTS or self.rewinds or self.cluster_digest:
             position += _END_SLOT.pack(self.end_slot)
-        if self.rewinds:
-            position += _REWINDS.pack(self.rewinds)
+        if self.rewinds or self.cluster_digest:
+            position += _REWINDS.pack(self.rewinds) + self.cluster_digest
         return tokens.encode_page_token(("WatchShard", self.shard), position)
 
     def make_response(self, changes: Iterable[pb.ShardChange] = ()) -> pb.WatchShardResponse:
@@ -216,12 +228,38 @@ class _ChangedAccounts:
         return [name.decode() for name in names]
 
     async def wait(self, timeout_s: float) -> None:
-        self._wakeup.clear()
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._wakeup.wait()
-        except TimeoutError:
-            pass
+        await wait_for_wakeup(self._wakeup, timeout_s)
+
+
+class _SentStates:
+    """The last state that a stream has sent of each recently changed account.
+
+    A round must include the last millisecond of the previous one, which can have further changes.
+    """
+
+    def __init__(self) -> None:
+        self._states: OrderedDict[str, tokens.StateToken] = OrderedDict()
+
+    def take_unsent(
+        self, account_id: str, changes: list[changes_shard.ShardFeedChange]
+    ) -> list[changes_shard.ShardFeedChange]:
+        """Return those of an account's changes that are new, and remember them as sent."""
+        last = self._states.get(account_id)
+        unsent = [each for each in changes if last is None or _get_order(each) > last]
+        if unsent:
+            self._states[account_id] = _get_order(unsent[-1])
+            self._states.move_to_end(account_id)
+            if len(self._states) > REMEMBERED_ACCOUNTS_MAX:
+                self._states.popitem(last=False)
+        return unsent
+
+
+def _get_order(feed_change: changes_shard.ShardFeedChange) -> tokens.StateToken:
+    """Return the key that orders an account's changes. Its deletion has no MODSEQ of its own."""
+    change = feed_change.change
+    state = convert.to_state(feed_change.state)
+    is_account = change.object == record_pb2.OBJECT_KIND_ACCOUNT
+    return state.end if is_account and change.change == record_pb2.CHANGE_KIND_DESTROYED else state
 
 
 async def _iterate_accounts(
@@ -248,17 +286,19 @@ async def _iterate_accounts(
         await asyncio.sleep(0)
 
 
-def _parse_cursor(request: pb.WatchShardRequest, history: int) -> _ShardCursor:
+def _parse_cursor(
+    request: pb.WatchShardRequest, history: int, cluster_digest: bytes
+) -> _ShardCursor:
     """Decode the cursor of a WatchShard request.
 
-    Raises BAD_FIELD if it is malformed, and STATE_TOO_OLD if it predates a forced recovery.
+    Raises BAD_FIELD if it is malformed, and STATE_TOO_OLD if it predates a restore or a recovery.
     """
     try:
         position = tokens.decode_page_token(request.cursor, ("WatchShard", request.shard))
         (encoded,) = _CURSOR.unpack_from(position)
         suffix = position[_CURSOR.size :]
         (end_slot,) = _END_SLOT.unpack(suffix[: _END_SLOT.size] or _END_SLOT.pack(SLOTS))
-        (rewinds,) = _REWINDS.unpack(suffix[_END_SLOT.size :] or _REWINDS.pack(0))
+        (rewinds,) = _REWINDS.unpack(suffix[_END_SLOT.size : _CLUSTER_OFFSET] or _REWINDS.pack(0))
     except (errors.BadPageTokenError, struct.error):
         raise validate.bad_field_error(
             "cursor", "must be a cursor from a WatchShard response for this shard"
@@ -270,6 +310,11 @@ def _parse_cursor(request: pb.WatchShardRequest, history: int) -> _ShardCursor:
         min(end_slot, SLOTS),
         rewinds,
     )
+    if suffix[_CLUSTER_OFFSET:] not in {b"", cluster_digest}:
+        raise errors.StateTooOldError(
+            "the cursor belongs to another cluster, or precedes a restore of this one; "
+            "resynchronize in full"
+        )
     if cursor.history != history:
         raise errors.StateTooOldError(
             "the shard was force-recovered after losing its majority, so changes that were "

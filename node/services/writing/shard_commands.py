@@ -16,8 +16,9 @@ from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import incarnations, internal_time, mutations
 from mailraft.node.services.writing.content import DecompressionBudget, PreparedBody, prepare
 from mailraft.node.services.writing.results import set_error
+from mailraft.v1 import change_pb2
 from mailraft.v1 import delivery_pb2 as pb
-from mailraft.wire import bodies, errors, limits
+from mailraft.wire import bodies, errors, feature_levels, limits
 
 # A delivery, its recipients, and the result message of each recipient in the response.
 PendingDelivery = tuple[pb.Delivery, list[pb.Recipient], list[pb.RecipientResult]]
@@ -112,6 +113,8 @@ def _build_append_command(
     """Return the command for a recipient that references a blob; resolve_blob() completes it."""
     command = command_pb2.Command(request_id=delivery.request_id)
     command.append.account_id = recipient.account_id
+    if call.node.cluster.feature_level >= feature_levels.FEED:
+        command.append.cause = change_pb2.CHANGE_CAUSE_DELIVERED
     item = command.append.items.add(targets=recipient.targets, keywords=recipient.keywords)
     internal_time.copy_into(item, delivery, call)
     if recipient.HasField("incarnation"):

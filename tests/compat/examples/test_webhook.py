@@ -57,14 +57,14 @@ async def test_no_mail_is_missed(tmp_path: Path) -> None:
 
             await mail.create_account("alice")
             await deliver("old")
-            await mail.create_mailbox("alice", "Work")  # The feed can repeat the last change.
             with run_example(cluster, url, cursors):
-                await wait_until(lambda: len(list(cursors.glob("shard-?"))) == 2, DEADLINE_S)
+                await wait_until((cursors / "feed").exists, DEADLINE_S)
                 await deliver("first")
                 await wait_until(lambda: bool(accepted), DEADLINE_S)
                 status = 503
                 await deliver("refused")
                 await wait_until(lambda: len(refused) >= 2, DEADLINE_S)
+            await mail.append("alice", [b"Subject: appended\r\n\r\nText"])
             await deliver("offline")
             for message in (await mail.list_messages("alice", "INBOX")).messages:
                 await mail.modify_keywords("alice", [message.id], add=["$seen"])
