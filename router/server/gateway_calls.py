@@ -122,12 +122,13 @@ class GatewayForwarder:
         directory = self._directory
         while True:
             await asyncio.sleep(PROBE_INTERVAL_S)
-            if await directory.is_responsive(address):
+            # A gateway that is stopping refuses the probe, but still finishes its calls.
+            if not isinstance(await directory.probe(address), AttemptTimeoutError):
                 continue
             directory.record_failure(address)
             directory.refresh(PROBE_INTERVAL_S)
             for other in directory.list_addresses():
-                if other != address and await directory.is_responsive(other):
+                if other != address and await directory.probe(other) is None:
                     attempt.reschedule(0)
                     return
 

@@ -39,7 +39,7 @@ class GatewayDirectory:
         self._refreshing: asyncio.Task[None] | None = None
         self._refreshed_s = float("-inf")
         self._complete_s = float("-inf")
-        self._probes: dict[str, asyncio.Task[bool]] = {}
+        self._probes: dict[str, asyncio.Task[errors.MailraftError | None]] = {}
 
     def list_addresses(self) -> list[str]:
         """Return the known addresses in random order, but with those that have failed last."""
@@ -62,8 +62,8 @@ class GatewayDirectory:
             self._refreshed_s = time.monotonic()
             self._refreshing = asyncio.create_task(self._query_relays())
 
-    async def is_responsive(self, address: str) -> bool:
-        """Return whether a listener responds to a probe, which concurrent callers share."""
+    async def probe(self, address: str) -> errors.MailraftError | None:
+        """Return the error of a trivial call to a listener, which concurrent callers share."""
         return await asyncio.shield(self._start_probe(address))
 
     async def close(self) -> None:
@@ -99,18 +99,18 @@ class GatewayDirectory:
             return response
         return None
 
-    def _start_probe(self, address: str) -> asyncio.Task[bool]:
+    def _start_probe(self, address: str) -> asyncio.Task[errors.MailraftError | None]:
         if address not in self._probes:
             self._probes[address] = asyncio.create_task(self._probe(address))
         return self._probes[address]
 
-    async def _probe(self, address: str) -> bool:
+    async def _probe(self, address: str) -> errors.MailraftError | None:
         request = cluster_pb2.GetClusterMapRequest(known_epoch=self._nodes.table.epoch)
         try:
             await self._pool.get_connection(address).unary(GET_MAP, request, PROBE_TIMEOUT_S, ())
         except errors.MailraftError as error:
-            return isinstance(error, errors.OverloadedError)
+            return error
         finally:
             del self._probes[address]
         self._failed.discard(address)
-        return True
+        return None
