@@ -19,6 +19,7 @@ from mailraft.accounts.scripts.error_log import ERRORS_DOCUMENT
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
 from mailraft.accounts.shares import records as share_records
 from mailraft.accounts.uidls import saved_uidls
+from mailraft.wire import submissions
 
 # These documents record the progress of a restore into their account.
 RESTORE_PREFIX: Final = "restore/"
@@ -90,6 +91,10 @@ KINDS: Final = (
     PENDING_MOVES := DataKind(
         (f"{entries.PREFIX}{entries.MOVE_KIND}/",), _SKIP, _SKIP, _SKIP, _SKIP
     ),
+    # Without its record, a repeated request would send a mail again.
+    SUBMISSIONS := DataKind((submissions.PREFIX,), _COPY, _ADD, _SKIP, _SKIP),
+    # Another account has no right to the sender's address.
+    SUBMITTED_MAIL := DataKind(submissions.QUEUE_PREFIXES, _HAND_OVER, _ON_REQUEST, _SKIP, _SKIP),
     QUEUED_MAIL := DataKind((entries.PREFIX,), _HAND_OVER, _ON_REQUEST, _ON_REQUEST, _SKIP),
     # Another account must not open for the tokens of this one.
     FORMER_NAMES := DataKind((former_names.PREFIX,), _COPY, _ADD, _SKIP, _SKIP),
@@ -120,7 +125,7 @@ def is_portable(name: str) -> bool:
 
 def is_queued_mail(name: str) -> bool:
     """Return whether a document is the queue entry of an outgoing mail, as opposed to a chunk."""
-    return get_kind(name) is QUEUED_MAIL and name.count("/") == 2
+    return get_kind(name) in (QUEUED_MAIL, SUBMITTED_MAIL) and name.count("/") == 2
 
 
 def is_script_document(name: str) -> bool:

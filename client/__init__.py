@@ -12,6 +12,7 @@ protobuf messages of mailraft.v1.
 """
 
 from mailraft.client.aio.client import AsyncClient
+from mailraft.client.composing import ComposeArgs, SendingState
 from mailraft.client.documents import (
     CheckDocument,
     DeleteDocument,
@@ -50,6 +51,7 @@ __all__ = [
     "ChangeKind",
     "CheckDocument",
     "Client",
+    "ComposeArgs",
     "Consistency",
     "DeleteDocument",
     "DocumentChange",
@@ -70,6 +72,7 @@ __all__ = [
     "Recipient",
     "RecipientReceipt",
     "SearchArgs",
+    "SendingState",
     "Session",
     "UpdateDocument",
     "WatchList",

@@ -1,19 +1,33 @@
-"""The keywords with which send and save_draft describe a message."""
+"""The keywords with which send and save_draft describe a message, and its states."""
 
 from __future__ import annotations
 
+import enum
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
 
 from mailraft.client.options import WriteArgs
+from mailraft.v1 import submission_pb2
 from mailraft.v1.compose_pb2 import Attachment, EmailAddress, Forward, MessageFields, Reply
 from mailraft.v1.submission_pb2 import SaveDraftRequest, SendMessageRequest
 from mailraft.wire.submissions import may_be_large
 
 _Addresses: TypeAlias = str | EmailAddress | Sequence[str | EmailAddress]
 _LARGE_DEADLINE_S: Final = 60.0
+
+
+class SendingState(enum.IntEnum):
+    """How far the mail for a recipient has come. The API reference describes each state."""
+
+    QUEUED = submission_pb2.RECIPIENT_STATE_QUEUED
+    DEFERRED = submission_pb2.RECIPIENT_STATE_DEFERRED
+    RELAYED = submission_pb2.RECIPIENT_STATE_RELAYED
+    DELIVERED = submission_pb2.RECIPIENT_STATE_DELIVERED
+    FAILED = submission_pb2.RECIPIENT_STATE_FAILED
+    CANCELLED = submission_pb2.RECIPIENT_STATE_CANCELLED
+    UNKNOWN = submission_pb2.RECIPIENT_STATE_UNKNOWN
 
 
 class ComposeArgs(WriteArgs, total=False):

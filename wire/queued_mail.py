@@ -10,17 +10,17 @@ import json
 from typing import Final
 
 from mailraft.v1 import document_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, submissions
 
 RESTRICTED_ATTRIBUTE: Final = "restricted"
-_PREFIX: Final = "queue/smtp/"
+_PREFIXES: Final = ("queue/smtp/", *submissions.QUEUE_PREFIXES)
 
 
 def mark_restricted(change: document_pb2.DocumentChange) -> None:
     """Add the mark to a change that writes an entry. Raises AccountNotAllowedError."""
-    if not change.name.startswith(_PREFIX):
+    if not change.name.startswith(_PREFIXES):
         return
-    is_chunk = "/" in change.name.removeprefix(_PREFIX)
+    is_chunk = change.name.count("/") > 2
     if is_chunk:
         # A chunk with a due time could be listed, and would be read as an unmarked entry.
         if change.put.due_time_ms or change.update.due_time_ms:
@@ -36,5 +36,5 @@ def _add_mark(content: bytes) -> bytes:
         return json.dumps(entry, separators=(",", ":")).encode()
     except (ValueError, TypeError, KeyError, RecursionError):
         raise errors.AccountNotAllowedError(
-            f"a restricted certificate can write only valid queue entries in {_PREFIX}"
+            "a restricted certificate can write only valid queue entries of outgoing mail"
         ) from None

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Collection, Iterator
 
 from mailraft.accounts import documents
+from mailraft.accounts.copy import submissions
 from mailraft.accounts.copy.handover import PendingWork, format_record_name
 from mailraft.accounts.copy.policy import CopyPolicy, CopyResult
 from mailraft.accounts.copy.source import CopySource, SourceScan
@@ -14,6 +15,8 @@ from mailraft.accounts.documents import Treatment, get_kind
 from mailraft.accounts.lessons import LESSONS_PREFIX
 from mailraft.accounts.queue.entries import now_ms
 from mailraft.accounts.scripts.store import ACTIVE_DOCUMENT, SCRIPTS_PREFIX
+from mailraft.accounts.submissions.history import raise_floor
+from mailraft.accounts.submissions.records import RECORDS_PREFIX
 from mailraft.client import DeleteDocument, DocumentChange, PutDocument
 from mailraft.v1.document_pb2 import Document
 from mailraft.wire import errors
@@ -49,6 +52,8 @@ class DocumentWriter:
             surplus = () if policy.keep else self._find_surplus(existing - names, existing)
             # In this order, the active script exists at every step.
             order = [*sorted(names, key=lambda each: (each == ACTIVE_DOCUMENT, each)), *surplus]
+            if not dry_run:
+                await self._refuse_lost_requests(names, existing)
             count = await self._copy(order, existing, dry_run=dry_run)
             self._result.documents += count
             if is_once and count and self._target is not None and not dry_run:
@@ -58,7 +63,17 @@ class DocumentWriter:
             await self._restore_queue(names, existing, dry_run=dry_run)
 
     def _get_treatment(self, name: str) -> Treatment:
-        return get_kind(name).get_treatment(self._policy.operation)
+        kind = get_kind(name)
+        if kind is documents.SUBMISSIONS and not submissions.may_lack_submissions(self._policy):
+            return Treatment.SKIP
+        return kind.get_treatment(self._policy.operation)
+
+    async def _refuse_lost_requests(self, names: set[str], existing: set[str]) -> None:
+        """Keep the retry of a submission that is newer than the backup from being sent again."""
+        if self._target is None or self._get_treatment(RECORDS_PREFIX) is not Treatment.ADD:
+            return
+        if any(get_kind(each) is documents.SUBMISSIONS for each in names - existing):
+            await raise_floor(self._target.client, self._target.account_id, now_ms())
 
     async def _list_target(self) -> set[str]:
         if self._target is None:
@@ -107,6 +122,8 @@ class DocumentWriter:
     ) -> Iterator[DocumentChange]:
         if self.pending is not None:
             yield from self._plan_mirror(self.pending, name, original, copy)
+        elif original is not None and name.startswith(RECORDS_PREFIX):
+            yield from submissions.plan_record(original, copy)
         elif original is not None:
             yield from self._plan_restore(original, copy)
         elif copy and not self._policy.keep and self._get_treatment(name) is Treatment.COPY:
@@ -179,31 +196,60 @@ class DocumentWriter:
     ) -> None:
         """Report the mail that is queued in the source, or queue it again."""
         unsent = 0
+        scheduled = 0
+        foreign = 0
         for name in sorted(filter(documents.is_queued_mail, names)):
             marker = self._build_marker(name)
             if name in existing or marker.name in existing:
                 continue
-            if not self._policy.requeue:
+            if self._get_treatment(name) is Treatment.SKIP:
+                foreign += 1
+                continue
+            changes = [marker]
+            send_at_ms = 0
+            if get_kind(name) is documents.SUBMITTED_MAIL:
+                found = await submissions.find_interrupted(self._source, self._target, name)
+                if found is None:
+                    continue
+                changes.append(found.change)
+                send_at_ms = found.send_at_ms
+            if self._policy.requeue:
+                if dry_run or await self._requeue(name, names, changes, send_at_ms):
+                    self._result.requeued += 1
+            elif send_at_ms > now_ms():
+                scheduled += 1
+            else:
                 unsent += 1
-            elif dry_run or await self._requeue(name, names, marker):
-                self._result.requeued += 1
+        self._report_queue(unsent, scheduled, foreign)
+
+    def _report_queue(self, unsent: int, scheduled: int, foreign: int) -> None:
+        if foreign:
+            self._result.add_note(f"{foreign} queued submissions are not sent from another account")
+        if scheduled:
+            self._result.add_note(
+                f"{scheduled} scheduled mails will not be sent, because they may have been "
+                "cancelled since; to schedule them again, restore with --requeue"
+            )
         if unsent:
             self._result.add_note(
                 f"{unsent} outgoing mails were in the queue at that time, and may have been sent "
                 "since; to send them, restore with --requeue"
             )
 
-    async def _requeue(self, name: str, names: Collection[str], marker: PutDocument) -> bool:
-        """Write the chunks of a queued mail, and then its entry together with the marker."""
+    async def _requeue(
+        self, name: str, names: Collection[str], changes: list[PutDocument], send_at_ms: int
+    ) -> bool:
+        """Write the chunks of a queued mail, and then its entry together with `changes`."""
         target, number = self._target, 0
         assert target is not None, "only a dry run has no target"
         while (chunk := f"{name}/{number}") in names:
             await target.write_documents([PutDocument(chunk, await self._read(chunk))])
             number += 1
         # The entry has no due time in the backup of an account whose rename was in progress.
-        entry = PutDocument(name, await self._read(name), due_time_ms=now_ms(), if_absent=True)
+        due_ms = max(now_ms(), send_at_ms)
+        entry = PutDocument(name, await self._read(name), due_time_ms=due_ms, if_absent=True)
         try:
-            await target.write(target.client.write_documents, [entry, marker])
+            await target.write(target.client.write_documents, [entry, *changes])
         except errors.EtagMismatchError:
             return False
         return True

@@ -16,7 +16,7 @@ from typing import Final
 
 from mailraft.accounts import lessons
 from mailraft.accounts.copy.index import CopyIndex
-from mailraft.accounts.copy.target import OWNER_DOCUMENT, CopyTarget
+from mailraft.accounts.copy.target import OWNER_DOCUMENT, CopyTarget, choose_writer
 from mailraft.accounts.document_batches import write_in_batches
 from mailraft.accounts.documents import JOURNAL_PREFIX, is_queued_mail
 from mailraft.accounts.queue.entries import is_claimed, now_ms
@@ -121,7 +121,9 @@ class PendingWork:
         )
 
 
-async def finish_handover(client: AsyncClient, account_id: str) -> None:
+async def finish_handover(
+    client: AsyncClient, account_id: str, operator: AsyncClient | None = None
+) -> None:
     """Give the held documents of a mirror their due times, and remove its journal.
 
     The source must have been deleted. The function can be called again after an interruption.
@@ -136,7 +138,8 @@ async def finish_handover(client: AsyncClient, account_id: str) -> None:
         changes: list[DocumentChange] = [DeleteDocument(each) for each in batch]
         if held := [each for each in batch if each.startswith(_HELD_PREFIX)]:
             changes += await _build_releases(client, account_id, held)
-        await write_in_batches(client, account_id, changes)
+        writer = choose_writer(client, operator or client, changes)
+        await write_in_batches(writer, account_id, changes)
 
 
 async def _build_releases(

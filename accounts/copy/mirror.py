@@ -32,6 +32,7 @@ class AccountMirror:
         source: str,
         target: account_pb2.Account,
         on_progress: Callable[[int], None] = lambda _: None,
+        operator: AsyncClient | None = None,
     ) -> None:
         """Create the mirror. `on_progress` receives the number of messages of each append."""
 
@@ -40,7 +41,7 @@ class AccountMirror:
 
         self._reconciler = Reconciler(
             LiveSource(client, source),
-            CopyTarget(client, target, ChangeCause.RENAMED),
+            CopyTarget(client, target, operator, ChangeCause.RENAMED),
             CopyPolicy(operation=Operation.RENAME),
             CopyResult(target.account_id),
             on_appended=on_appended,

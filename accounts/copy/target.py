@@ -22,6 +22,7 @@ from mailraft.client import (
 )
 from mailraft.common.errors import ClusterError
 from mailraft.v1 import account_pb2, delivery_pb2
+from mailraft.wire.submissions import is_submission_document
 
 T = TypeVar("T")
 # The etag of this document identifies the one run that may write to a fenced target.
@@ -46,6 +47,13 @@ async def read_state(client: AsyncClient, account_id: str) -> str:
     return page.state
 
 
+def choose_writer(
+    client: AsyncClient, operator: AsyncClient, changes: Iterable[DocumentChange]
+) -> AsyncClient:
+    """Return the client for some changes. A service may not write the documents of submissions."""
+    return operator if any(is_submission_document(each.name) for each in changes) else client
+
+
 class CopyTarget:
     """One incarnation of an account, to which a reconciler writes."""
 
@@ -58,6 +66,7 @@ class CopyTarget:
         self._cause = cause
         self.account_id, self.incarnation = account.account_id, account.incarnation
         self.client = client.for_incarnation(self.account_id, self.incarnation)
+        self._operator = (operator or client).for_incarnation(self.account_id, self.incarnation)
         self._is_quota_raised = quota.ATTRIBUTE in account.attributes
         self._owner_etag = ""
         self._state = ""  # The last state in which this run is known to have been the owner.
@@ -104,7 +113,8 @@ class CopyTarget:
         """Apply changes in order, skip those whose precondition fails, and count the others."""
 
         async def write_batch(batch: Sequence[DocumentChange]) -> None:
-            await self.write(self.client.write_documents, batch)
+            writer = choose_writer(self.client, self._operator, batch)
+            await self.write(writer.write_documents, batch)
 
         return await write_in_batches(self.client, self.account_id, changes, write=write_batch)
 

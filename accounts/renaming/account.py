@@ -17,7 +17,7 @@ from mailraft.accounts.domains.table import Domains, DomainTable
 from mailraft.accounts.logins.web_documents import is_admin
 from mailraft.accounts.renaming.intents import read_account, read_targets, wait_for_name_indexes
 from mailraft.accounts.renaming.protocol import AccountRename
-from mailraft.accounts.renaming.settings import export_passwords
+from mailraft.accounts.renaming.settings import check_operator
 from mailraft.client import AsyncClient
 from mailraft.common.progress import ProgressBar
 from mailraft.wire import errors, limits
@@ -118,7 +118,7 @@ async def _check(
 ) -> tuple[int, list[DirectoryEntry]]:
     """Return the number of messages, and the names that were compared with the new one."""
     account = await AccountRename(client, old, new).check()
-    await export_passwords(client, operator, account.account_id)
+    await check_operator(client, operator, account.account_id)
     try:
         entries = await _list_spellings(client, new)
     except errors.PermissionDeniedError:

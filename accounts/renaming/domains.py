@@ -36,7 +36,7 @@ from mailraft.accounts.renaming.intents import (
     wait_for_name_indexes,
 )
 from mailraft.accounts.renaming.protocol import AccountRename
-from mailraft.accounts.renaming.settings import export_passwords
+from mailraft.accounts.renaming.settings import check_operator
 from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.errors import SettingsError
@@ -332,7 +332,7 @@ async def _check(
 
     async def check_account(name: str) -> int:
         account = await AccountRename(client, name, plan.rename(name)).check()
-        await export_passwords(client, operator, account.account_id)
+        await check_operator(client, operator, account.account_id)
         return account.usage.messages
 
     if plan.intents:

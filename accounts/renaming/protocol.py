@@ -327,7 +327,9 @@ class AccountRename:
     async def _transfer(self, copy: account_pb2.Account) -> None:
         await self._read_source()
         source_client = self._client.for_incarnation(self.old, self._incarnation)
-        with AccountMirror(source_client, self.old, copy, on_progress=self._advance) as mirror:
+        with AccountMirror(
+            source_client, self.old, copy, on_progress=self._advance, operator=self._operator
+        ) as mirror:
             await self._catch_up_online(mirror)
             # An alias that contains its own address needs its account, so aliases change first.
             await self._update_aliases(self._require_source)
@@ -506,7 +508,7 @@ class AccountRename:
                 return account
             client = self._client.for_incarnation(name, account.incarnation)
             if account.documents:
-                await finish_handover(client, name)
+                await finish_handover(client, name, self._operator)
             if mark.is_complete and self._level >= feature_levels.DOCUMENTS:
                 await record_former_name(client, name, mark.old)
                 await transfer_rights(self._client, account, mark)

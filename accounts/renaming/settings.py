@@ -2,11 +2,28 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
+
 from mailraft.accounts.addresses.rename_intents import CopyMark, without_marks
 from mailraft.client import AsyncClient, Consistency
 from mailraft.common.errors import ClusterError
 from mailraft.v1 import account_pb2
-from mailraft.wire import errors
+from mailraft.wire import errors, submissions
+
+
+async def check_operator(client: AsyncClient, operator: AsyncClient, name: str) -> None:
+    """Raise ClusterError if an account has passwords or submissions that `operator` cannot copy."""
+    if await export_passwords(client, operator, name):
+        return
+    async with aclosing(client.list_documents(name, submissions.PREFIX, page_size=1)) as listing:
+        if await anext(listing, None) is None:
+            return
+    try:
+        await operator.export_passwords(name)  # This tests for the role without writing anything.
+    except errors.PermissionDeniedError:
+        raise ClusterError(
+            f"the submissions of {name} cannot be copied", "this requires the admin certificate"
+        ) from None
 
 
 async def export_passwords(client: AsyncClient, operator: AsyncClient, name: str) -> dict[str, str]:

@@ -35,7 +35,7 @@ from mailraft.accounts.submissions.local_recipients import refuse_remote_recipie
 from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_message
 from mailraft.accounts.submissions.queueing import prepare_entry
 from mailraft.accounts.submissions.records import RecipientRecord, RecipientState, SubmissionRecord
-from mailraft.accounts.submissions.senders import SenderRules
+from mailraft.accounts.submissions.senders import ScopeTest, SenderRules
 from mailraft.client import (
     AsyncClient,
     Consistency,
@@ -77,8 +77,13 @@ class Submitter:
         # The submissions of an account take turns, because they would conflict on its counts.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    async def send(self, request: pb.SendMessageRequest) -> pb.SendMessageResponse:
-        """Accept a message, or return the submission that an earlier attempt has created."""
+    async def send(
+        self, request: pb.SendMessageRequest, is_in_scope: ScopeTest | None = None
+    ) -> pb.SendMessageResponse:
+        """Accept a message, or return the submission that an earlier attempt has created.
+
+        `is_in_scope` tells whether the caller may use the addresses of an account.
+        """
         _check_request(request)
         access = await AccountAccess.open(self._client, request.account_id, request.write_options)
         await access.check_in_use()
@@ -89,7 +94,7 @@ class Submitter:
         if repeated := await self._find_accepted(access, request, fingerprint):
             return repeated
         try:
-            return await self._accept(access, request, fingerprint)
+            return await self._accept(access, request, fingerprint, is_in_scope)
         except errors.CommitUnknownError:
             raise
         except errors.MailraftError:
@@ -121,7 +126,11 @@ class Submitter:
         )
 
     async def _accept(
-        self, access: AccountAccess, request: pb.SendMessageRequest, fingerprint: str
+        self,
+        access: AccountAccess,
+        request: pb.SendMessageRequest,
+        fingerprint: str,
+        is_in_scope: ScopeTest | None,
     ) -> pb.SendMessageResponse:
         if not await access.has_send_as():
             raise errors.SenderNotAllowedError("the principal lacks send_as in this account")
@@ -138,14 +147,17 @@ class Submitter:
             fingerprint=fingerprint,
             message_id=message.message_id,
             created_ms=now_ms(),
-            send_at_ms=send_at_ms,
+            send_at_ms=request.send_time_ms,
             delegate_id=delegate.account_id,
             delegate_incarnation=delegate.incarnation,
         )
+        rules = SenderRules(access.store, self._resolver)
         try:
-            await SenderRules(access.store, self._resolver).check_record(access.account_id, record)
+            await rules.check_record(access.account_id, record)
         except DomainSuspendedError:
             raise errors.SenderNotAllowedError("the sender's domain is suspended") from None
+        if is_in_scope is not None:
+            await rules.check_scope(record, is_in_scope)
         if not self._has_relay:
             record = await refuse_remote_recipients(self._client, self._resolver, record)
         response = await self._store(access, request, record, message)

@@ -132,7 +132,9 @@ async def _read_thread(access: AccountAccess, message: Message) -> list[Message]
         access.account_id, [message.thread_id], consistency=Consistency.LEASE
     )
     ids = [each for thread in threads for each in thread.message_ids[-_THREAD_MESSAGES_MAX:]]
+    if not ids:
+        return []
     found = await access.store.get_messages(
         access.account_id, ids, view=MessageView.ENVELOPE, consistency=Consistency.LEASE
     )
-    return list(found)
+    return list(found.messages)

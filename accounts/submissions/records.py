@@ -82,6 +82,11 @@ class SubmissionRecord:
         """Whether the queue still has to send the mail to any recipient."""
         return any(each.state.is_pending for each in self.recipients)
 
+    @property
+    def release_ms(self) -> int:
+        """The time from which the mail may be transmitted."""
+        return max(self.send_at_ms, self.created_ms)
+
     def has_state(self, state: RecipientState) -> bool:
         """Return whether any recipient is in a state."""
         return any(each.state is state for each in self.recipients)
@@ -170,7 +175,7 @@ def build_index_put(record: SubmissionRecord) -> PutDocument:
     return PutDocument(
         format_index_name(record.message_id),
         record.submission_id.encode(),
-        expire_time_ms=_compute_expiry_ms(record, record.send_at_ms or record.created_ms),
+        expire_time_ms=_compute_expiry_ms(record, record.release_ms),
     )
 
 

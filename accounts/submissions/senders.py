@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -15,6 +16,7 @@ from mailraft.client import AsyncClient, errors
 from mailraft.wire.addresses import MailAddress
 
 FALLBACK_DOMAIN: Final = "localhost"
+ScopeTest = Callable[[str], bool]
 
 
 class SenderRules:
@@ -55,6 +57,15 @@ class SenderRules:
         domains = (MailAddress.parse(each).domain for each in addresses)
         if any(map(table.is_suspended, domains)) or any(map(table.is_account_suspended, users)):
             raise DomainSuspendedError
+
+    async def check_scope(self, record: SubmissionRecord, is_in_scope: ScopeTest) -> None:
+        """Keep a limited certificate from using a send-as right in an account beyond its scope."""
+        for address in {*record.authors, record.sender}:
+            owner_id = await self._resolver.find_login_account(address)
+            if owner_id and not is_in_scope(owner_id):
+                raise errors.SenderNotAllowedError(
+                    f"<{address}> belongs to an account outside the scope of the certificate"
+                )
 
     async def _find_enabled(self, name: str) -> str:
         """Return the current ID of an account that may have been renamed since it sent the mail."""

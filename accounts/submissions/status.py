@@ -76,7 +76,7 @@ def format_record(record: SubmissionRecord) -> pb.Submission:
         header_message_id=record.message_id.strip("<>"),
         mail_from=record.sender,
         created_time_ms=record.created_ms,
-        send_time_ms=record.send_at_ms or record.created_ms,
+        send_time_ms=record.release_ms,
         delegate_account_id=record.delegate_id,
     )
     for each in record.recipients:

@@ -101,7 +101,7 @@ class SubmissionCalls(ClientBase):
     ) -> AsyncGenerator[pb.Submission, None]:
         """Yield the submissions of an account, newest first.
 
-        `states` selects those that have a recipient with one of these values of RecipientState.
+        `states` selects those that have a recipient with one of these values of SendingState.
         `deadline_s` applies to each page.
         """
         page_token = ""

@@ -328,6 +328,12 @@ class AuditedCall(NamedTuple):
     actor: str = ""
 
 
+_MUTATION_CHECKS = {
+    Role.GATEWAY: role_limits.check_gateway_request,
+    Role.SERVICE: role_limits.check_service_request,
+}
+
+
 def authorize_request(method: str, caller: Principal | None, request: Any) -> list[AuditedCall]:
     """Authorize the items of a batch, and return the calls to write to the audit log.
 
@@ -351,10 +357,10 @@ def authorize_request(method: str, caller: Principal | None, request: Any) -> li
             role_limits.check_web_request(each)
         changes = _select_calls(calls, _MUTATIONS)
         return [each for each in changes if each.actor or each.method not in _WEB_SESSION_PATHS]
-    if caller.role is Role.GATEWAY:
+    if check_mutation := _MUTATION_CHECKS.get(caller.role):
         for path, each in calls:
             if path in _MUTATIONS:
-                role_limits.check_gateway_request(each)
+                check_mutation(each)
     audited = _select_calls(calls, _ALWAYS_AUDITED)
     audited += [
         AuditedCall(path, f"{WEB_ACCOUNT}/{name}", get_actor(each))

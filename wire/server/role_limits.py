@@ -1,4 +1,4 @@
-"""The limits on the requests of the roles web and gateway, within the RPCs that they may call.
+"""The limits on the requests of the roles web, gateway and service, within their RPCs.
 
 Each rule depends only on the request. A router can therefore enforce it before it combines the
 request with those of other callers, after which a node no longer knows the role.
@@ -11,6 +11,7 @@ from typing import Any, Final
 from mailraft.v1 import document_pb2, mailbox_pb2
 from mailraft.wire import errors, limits, submissions
 from mailraft.wire.name_search import WEB_ACCOUNT
+from mailraft.wire.server.permissions import list_document_changes
 
 _WEB_PREFIX: Final = "web/"
 _DOMAINS_PREFIX: Final = "domains/"
@@ -66,6 +67,17 @@ def check_gateway_request(request: Any) -> None:
     )
     if changes_domain and request.account_id == WEB_ACCOUNT:
         raise errors.MethodNotAllowedError("the role gateway may not change domains")
+    if any(each.name == submissions.LIMITS_DOCUMENT for each in changes):
+        raise errors.MethodNotAllowedError("the role gateway may not change sending limits")
+
+
+def check_service_request(request: Any) -> None:
+    """Raise MethodNotAllowedError if a request bypasses the checks of SubmissionService."""
+    for each in list_document_changes(request):
+        if submissions.is_submission_document(each.name):
+            raise errors.MethodNotAllowedError(
+                "only gateways and operators may change the documents of submitted mail"
+            )
 
 
 def list_changed_domains(request: Any) -> list[str]:

@@ -18,6 +18,7 @@ from mailraft.cluster.cli.mail import (
     lookup,
     references,
     renaming,
+    sending,
     sessions,
     tables,
 )
@@ -346,6 +347,7 @@ app.command("password")(login.password)
 app.command("check-password")(lookup.check_password)
 app.command("resolve")(lookup.resolve)
 app.command()(account_review.review)
+app.command("sending-limits")(sending.sending_limits)
 app.command("disable")(sessions.disable)
 app.command("enable")(sessions.enable)
 app.command("import")(login.import_)

@@ -17,6 +17,7 @@ from mailraft.cluster.cli.mail import (
     importing,
     message_format,
     searching,
+    sending,
     undelete,
     watch,
 )
@@ -33,7 +34,7 @@ from mailraft.wire import errors
 from mailraft.wire.limits import UPLOAD_MAX_BYTES
 
 app = typer.Typer(
-    help="Mail: deliver, list, search, fetch, move, copy, flag, expunge, import, export.",
+    help="Mail: send, deliver, list, search, fetch, move, copy, flag, expunge, import, export.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -200,6 +201,7 @@ async def _list_threads(session: CommandSession, account: str, mailbox_id: str, 
         typer.echo(f"{len(rows)} of {total} threads (more: --limit {total})", err=True)
 
 
+app.command()(sending.send)
 app.command()(searching.search)
 
 

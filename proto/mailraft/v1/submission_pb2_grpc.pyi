@@ -10,7 +10,10 @@ draft that it sends or replaces. It sees its own submissions, and all of them if
 r in Sent.
 
 A certificate with permissions needs `read` to use stored content: a draft, a blob, a part or an
-original.
+original. It needs `modify` for replace_draft_id.
+
+Reads always return the current status, whatever their consistency level. Writes are acknowledged
+at QUORUM or above, and refuse if_in_state.
 """
 
 from collections import abc as _abc

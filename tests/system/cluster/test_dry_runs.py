@@ -56,6 +56,8 @@ ARGUMENTS = {
     "mailbox set-expiry": "alice Work 30d",
     "mailbox delete": "alice Work",
     "mail deliver": "message.eml --to alice --to carol --create",
+    "mail send": "alice outgoing.eml",
+    "account sending-limits": "alice --per-day 5",
     "mail undelete": "alice --since 1d",
     "mail move": "alice Work all",
     "mail copy": "alice Work all",
@@ -137,6 +139,7 @@ def test_every_dry_run_has_arguments() -> None:
 
 
 def _populate() -> None:
+    Path("outgoing.eml").write_text("To: bob\n\nHello.\n")
     Path("message.eml").write_text("Subject: one\n\nText\n")
     Path("filters.sieve").write_text("keep;\n")
     Path("move.sieve").write_text('require "fileinto"; fileinto "Work";\n')

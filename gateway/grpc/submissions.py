@@ -1,0 +1,87 @@
+"""The servicer of SubmissionService. The rules are in mailraft.accounts.submissions."""
+
+# ruff: noqa: N802  # The methods have the names of their RPCs.
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Final
+
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.submissions import cancellation, drafts, status
+from mailraft.accounts.submissions.acceptance import Submitter
+from mailraft.accounts.submissions.composing import reads_stored_mail
+from mailraft.client import AsyncClient
+from mailraft.gateway.grpc.calls import GatewayCall
+from mailraft.gateway.queue.service import WorkQueue
+from mailraft.v1 import submission_pb2 as pb
+from mailraft.wire.server import permissions
+from mailraft.wire.server.permissions import Permission
+from mailraft.wire.submissions import may_be_large
+
+_LARGE_MESSAGES_MAX: Final = 4  # Each takes several times its size in memory.
+
+
+class SubmissionServicer:
+    """Sends mail and saves drafts for the callers of one gateway."""
+
+    def __init__(
+        self, client: AsyncClient, resolver: AddressResolver, queue: WorkQueue, *, has_relay: bool
+    ) -> None:
+        self._client = client
+        self._resolver = resolver
+        self._submitter = Submitter(client, resolver, queue.notify, has_relay=has_relay)
+        self._large_messages = asyncio.Semaphore(_LARGE_MESSAGES_MAX)
+
+    async def SendMessage(
+        self, request: pb.SendMessageRequest, call: GatewayCall
+    ) -> pb.SendMessageResponse:
+        """Accept a message for sending."""
+        _check_permissions(request, call)
+        is_limited = call.caller is not None and call.caller.accounts.is_limited
+        async with self._limit_memory(request):
+            return await self._submitter.send(request, call.allows_account if is_limited else None)
+
+    async def SaveDraft(
+        self, request: pb.SaveDraftRequest, call: GatewayCall
+    ) -> pb.SaveDraftResponse:
+        """Compose and store a draft."""
+        _check_permissions(request, call)
+        async with self._limit_memory(request):
+            return await drafts.save_draft(self._client, self._resolver, request)
+
+    async def GetSubmission(
+        self, request: pb.GetSubmissionRequest, _call: GatewayCall
+    ) -> pb.GetSubmissionResponse:
+        """Return the status of a submission."""
+        return await status.get_submission(self._client, request)
+
+    async def ListSubmissions(
+        self, request: pb.ListSubmissionsRequest, _call: GatewayCall
+    ) -> pb.ListSubmissionsResponse:
+        """Return a page of an account's submissions."""
+        return await status.list_submissions(self._client, request)
+
+    async def CancelSubmission(
+        self, request: pb.CancelSubmissionRequest, _call: GatewayCall
+    ) -> pb.CancelSubmissionResponse:
+        """Cancel a submission."""
+        return await cancellation.cancel_submission(self._client, request)
+
+    def _limit_memory(
+        self, request: pb.SendMessageRequest | pb.SaveDraftRequest
+    ) -> AbstractAsyncContextManager[None]:
+        return self._large_messages if may_be_large(request) else nullcontext()
+
+
+def _check_permissions(
+    request: pb.SendMessageRequest | pb.SaveDraftRequest, call: GatewayCall
+) -> None:
+    """Keep a certificate that may only send from mailing out or expunging stored messages."""
+    if call.caller is None:
+        return
+    is_stored = isinstance(request, pb.SendMessageRequest) and (request.draft_id or request.blob_id)
+    if is_stored or reads_stored_mail(request.fields):
+        permissions.require(call.caller.permissions, Permission.READ, "use stored mail or a blob")
+    if request.replace_draft_id:
+        permissions.require(call.caller.permissions, Permission.MODIFY, "replace a draft")
