@@ -5,6 +5,22 @@ from collections import defaultdict
 from mailraft.client import MessageView
 
 
+class DisjointSets:
+    """A union-find structure over IDs, which is the model of threads."""
+
+    def __init__(self):
+        self._parents = {}
+
+    def find(self, item):
+        while item in self._parents:
+            item = self._parents[item]
+        return item
+
+    def unite(self, items):
+        first, *others = {self.find(each) for each in items}
+        self._parents.update(dict.fromkeys(others, first))
+
+
 def make_reply(names):
     """Return a message that has the first name as its subject and ID, and references the others."""
     own, *ancestors = names

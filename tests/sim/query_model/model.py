@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from copy import deepcopy
 
 from mailraft.client import MessageView
 from mailraft.mime.collation import casefold_key
@@ -11,6 +12,7 @@ from mailraft.v1 import common_pb2, query_pb2
 from mailraft.v1 import search_pb2 as pb
 from mailraft.wire.derived_text import format_address
 from mailraft.wire.tokens import parse_message_id
+from threaded_mail import DisjointSets
 
 # The search has its own model for the meaning of text, so it supplies the matches of these.
 TEXT_FILTERS = [
@@ -102,6 +104,24 @@ class AccountModel:
                 rows.append(query_pb2.QueryRow(position=len(rows), message=each, thread=thread))
         return rows
 
+    def link_threads(self, earlier):
+        """Continue the links of an earlier model, if any, and check the threads against them."""
+        self.links = deepcopy(earlier.links) if earlier else DisjointSets()
+        for each in self.messages:
+            self.links.unite([each.derived.envelope.message_id, *each.derived.references])
+        linked = {
+            (self.links.find(each.derived.envelope.message_id), each.thread_id)
+            for each in self.messages
+        }
+        assert len(dict(linked)) == len(linked) == len(self.threads), "threads differ from links"
+        for pair in linked:
+            self.links.unite(pair)
+        self._current_ids = {self.links.find(each): each for each in self.threads}
+
+    def resolve_thread(self, object_id):
+        """Return the current ID of a thread that was merged, and any other ID unchanged."""
+        return self._current_ids.get(self.links.find(object_id), object_id)
+
     def _summarize(self, thread_id, matching_ids):
         members = sorted(self.threads[thread_id], key=lambda each: each.internal_time_ms)[::-1]
         matching, senders = [each for each in members if each.id in matching_ids], {}
@@ -153,7 +173,7 @@ class AccountModel:
             "header": lambda: node in self.text_matches[message.id],
             "text": lambda: node in self.text_matches[message.id],
             "has_attachment": lambda: message.derived.has_attachment == value,
-            "thread_id": lambda: message.thread_id == value,
+            "thread_id": lambda: message.thread_id == self.resolve_thread(value),
             "modseq_min": lambda: message.modseq >= value,
             "uid_set": lambda: any(
                 each.mailbox_id == value.mailbox_id

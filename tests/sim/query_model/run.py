@@ -21,6 +21,7 @@ from tests.sim.query_model.scenario import DEADLINE_S, QueryScenario
 
 from mailraft.client import AsyncClient
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.messages import thread_merges
 from mailraft.node.mailstore.queries import search
 from mailraft.node.query_index import account_index, cache, result_list, saver, table
 from mailraft.node.services import time_slicing
@@ -68,6 +69,8 @@ async def run_scenario(directory: Path, seed: int, rounds: int, counts: Counter)
                 patch.setattr(time_slicing, "READ_SHARE", 1)
                 patch.setattr(time_slicing, "READ_SLICE_S", 0.1)
                 patch.setattr(saver, "ACCOUNTS_PER_S", 1_000_000)
+                # The scenario expects one state for each write, without maintenance steps.
+                patch.setattr(thread_merges, "WORK_PER_ENTRY_MAX", 10**6)
                 for each in rng.sample(LOW_LIMITS, 7):
                     patch.setattr(*each)
                 server = nodes.running[rng.randint(1, 3)]

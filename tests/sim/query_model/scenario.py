@@ -71,8 +71,10 @@ class QueryScenario:
         await self._check_thread_counts()
         await self._check_search(rng.choice(self._lists).query)
 
-    def _read_model(self):
-        return AccountModel.read(self.client, self.account, self._text_matches)
+    async def _read_model(self):
+        model = await AccountModel.read(self.client, self.account, self._text_matches)
+        model.link_threads(self.model)
+        return model
 
     def _call(self, method, request, delay_s=0):
         """Return an awaitable for the response of a random server, or the reason of its error."""
@@ -231,7 +233,8 @@ def _expect_page(model, request):
         return "MAILBOX_NOT_FOUND"
     start = request.position if request.position >= 0 else max(0, len(rows) + request.position)
     if request.anchor:
-        found = [each for each in rows if request.anchor in (each.message.id, each.thread.id)]
+        anchor = model.resolve_thread(request.anchor)
+        found = [each for each in rows if anchor in (each.message.id, each.thread.id)]
         if not found:
             return "MESSAGE_NOT_FOUND"
         start = max(0, found[0].position + request.anchor_offset)

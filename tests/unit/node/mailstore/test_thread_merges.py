@@ -16,8 +16,10 @@ from mailraft.node.mailstore import native_run, rules
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.maintenance import task_queue
 from mailraft.node.mailstore.messages import thread_merges
+from mailraft.node.mailstore.messages.threads import hash_message_id
 from mailraft.node.mailstore.queries import changes, queries, thread_ids
 from mailraft.node.native.library import core
+from threaded_mail import DisjointSets
 
 ACCOUNT = "alice"
 PREFIX = account_key_prefix(ACCOUNT)
@@ -76,22 +78,6 @@ class ThreadStore(ApplyDriver):
 
     def read_position(self):
         return changes.ChangePosition(queries.get_account(self.view, ACCOUNT).modseq)
-
-
-class DisjointSets:
-    """The model: a union-find structure over Message-IDs."""
-
-    def __init__(self):
-        self._parents = {}
-
-    def find(self, item):
-        while item in self._parents:
-            item = self._parents[item]
-        return item
-
-    def unite(self, items):
-        first, *others = {self.find(each) for each in items}
-        self._parents.update(dict.fromkeys(others, first))
 
 
 def group(threads):
@@ -256,6 +242,20 @@ def check_changes(store, since, before):
         assert set(reported.updated) >= {
             each for each in old if new.get(each, old[each]) != old[each]
         }
+
+
+def test_a_replaced_message_leaves_the_thread_that_clients_know(store):
+    """If an append moves a message and then replaces it, the earlier thread is reported."""
+    store.deliver("a")
+    store.deliver("b")
+    since = store.read_position()
+    call = d.Append(ACCOUNT, (d.MessageToAppend(b"draft"),))
+    proposal = build_proposal(call, store.now_ms, lambda *_: 1)
+    proposal.command.append.replaced_message = 2
+    proposal.command.append.items[0].thread_keys.extend(map(hash_message_id, (b"a", b"b")))
+    store.propose(proposal)
+    assert store.read_threads() == {1: 1, 3: 1}
+    check_changes(store, since, {1: 1, 2: 2})
 
 
 def run_history(store, rng, model, *, with_purges):
