@@ -41,7 +41,7 @@ class AccountMirror:
 
         self._reconciler = Reconciler(
             LiveSource(client, source),
-            CopyTarget(client, target, operator, ChangeCause.RENAMED),
+            CopyTarget(client, target, ChangeCause.RENAMED, operator=operator),
             CopyPolicy(operation=Operation.RENAME),
             CopyResult(target.account_id),
             on_appended=on_appended,

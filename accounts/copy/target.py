@@ -62,6 +62,8 @@ class CopyTarget:
         client: AsyncClient,
         account: account_pb2.Account,
         cause: ChangeCause = ChangeCause.RESTORED,
+        *,
+        operator: AsyncClient | None = None,
     ) -> None:
         self._cause = cause
         self.account_id, self.incarnation = account.account_id, account.incarnation
