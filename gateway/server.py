@@ -29,7 +29,10 @@ from mailraft.gateway.delivery.notifications import SuccessNotifier
 from mailraft.gateway.delivery.service import LocalDelivery
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
+from mailraft.gateway.grpc.delivery import DeliveryServicer
+from mailraft.gateway.grpc.identity import IdentityServicer
 from mailraft.gateway.grpc.listener import GrpcListener, GrpcOptions
+from mailraft.gateway.grpc.provisioning import ProvisioningServicer
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import ImapOptions, ImapSettings
 from mailraft.gateway.imap.sharing.pending_moves import PendingMoveHandler
@@ -296,7 +299,13 @@ class Gateway:
         }
         bound_addresses = dict(await self._listeners.open(listeners))
         if self._grpc is not None:
-            servicers: list[object] = []
+            servicers: list[object] = [
+                DeliveryServicer(local_delivery, self._client.session),
+                IdentityServicer(
+                    self._client, addresses, logins, default_mailboxes=self._imap.default_mailboxes
+                ),
+                ProvisioningServicer(addresses, options.logins.master_users),
+            ]
             bound_addresses["grpc"] = await self._grpc.start(servicers)
         delivery = GatewayDelivery(
             has_lmtp=bool(options.lmtp),

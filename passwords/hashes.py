@@ -33,10 +33,10 @@ SCHEMES: Final = (*_CRYPTS, *digests.SCHEMES, *iterated.SCHEMES, "DIGEST-MD5")
 PasswordChecker = Callable[[bytes], bool]
 
 
-def hash_password(password: str) -> str:
+def hash_password(password: str, salt: bytes | None = None) -> str:
     """Hash a password with Argon2id. Raise ValueError if it is empty or too long."""
     derive = argon2.Argon2id(
-        salt=os.urandom(16),
+        salt=salt or os.urandom(16),
         length=32,
         iterations=PASSES,
         lanes=PARALLELISM,  # private-word: fixed

@@ -22,6 +22,7 @@ PARTS = (
     "display",
     "documents",
     "flags",
+    "identity",
     "logins",
     "mailboxes",
     "messages",

@@ -33,6 +33,7 @@ from mailraft.accounts.shares import teams
 from mailraft.accounts.shares.grants import require_sharing
 from mailraft.accounts.shares.names import TEAM_ATTRIBUTE
 from mailraft.client import errors
+from mailraft.client.ids import derive_named_id
 from mailraft.v1.account_pb2 import Account
 from mailraft.wire import feature_levels
 
@@ -102,12 +103,21 @@ async def create_account(
     )
     if dry_run or not (stored or setup.has_defaults):
         return created
-    client = context.bind_client(created.account)
-    # A retry must not undo a later change of the password.
-    if stored and all(each.name for each in await client.list_passwords(name)):
-        await client.set_password(name, stored)
+    if stored:
+        await _store_first_password(context, created.account, stored)
     await setup.apply(context, created.account)
     return created._replace(account=await context.find_account(name))
+
+
+async def _store_first_password(context: AdminContext, account: Account, stored: str) -> None:
+    client = context.bind_client(account)
+    name = account.account_id
+    request_id = derive_named_id(context.request_id, "password") if context.request_id else b""
+    # A retry must not undo a later change of the password. Repeating a committed write changes
+    # nothing, but fails if the caller has reused the request id with another password.
+    is_missing = all(each.name for each in await client.list_passwords(name))
+    if is_missing or (request_id and await client.wait_committed(name, request_id)):
+        await client.set_password(name, stored, request_id=request_id)
 
 
 async def ensure_account(
@@ -236,6 +246,7 @@ async def _store(
         undelete_window_ms=wanted.undelete_window_ms or 0,
         replaced_alias_targets=[former.target] if former else (),
         new_owner=former is not None and former.can_detach,
+        request_id=context.request_id,
     )
 
 

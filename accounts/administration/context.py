@@ -28,6 +28,7 @@ from mailraft.v1.account_pb2 import Account
 from mailraft.wire import limits
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold, is_valid_domain, unicode_domain
 from mailraft.wire.name_search import is_hidden
+from mailraft.wire.server.account_scope import ALL, AccountScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,9 @@ class AdminContext:
 
     An operator calls with a certificate of the cluster, as the CLI does, and could make any change
     through the gRPC API. `warn` tells the operator about a value that other callers may not use.
+
+    A service is further limited to the `scope` of its certificate. Its `request_id` is used for the
+    write that creates an account or changes a password or a reply, so that a retry has no effect.
     """
 
     client: AsyncClient
@@ -56,6 +60,8 @@ class AdminContext:
     is_operator: bool = False
     warn: Callable[[str], None] = lambda _: None
     planned_usage: dict[str, PlannedUsage] | None = None
+    scope: AccountScope = ALL
+    request_id: bytes = b""
 
     @classmethod
     def for_operator(
@@ -130,6 +136,7 @@ class AdminContext:
         return self.is_operator or (
             is_storable(name, limits.ACCOUNT_ID_MAX_BYTES)
             and self.authority.covers(name)
+            and name in self.scope
             and not is_hidden(fold(name))
         )
 

@@ -111,8 +111,11 @@ async def change_reply(
         )
     gateways = await _survey_gateways(context.client)
     default = _build_default(gateways)
+    request_id = context.request_id
     for _ in range(_ATTEMPTS_MAX):
         stored = await _read(client, account)
+        if request_id and await context.client.wait_committed(account.account_id, request_id):
+            return await get_reply(context, account_id)  # A retry must not undo a later change.
         check_etag(stored.etag or _ABSENT_ETAG, etag)
         reply = _apply(change, stored.reply or default)
         # Delivery is cheapest for an account without the record.
@@ -121,7 +124,9 @@ async def change_reply(
             return _build_status(account, reply, stored.etag, gateways)
         put = PutDocument(DOCUMENT, reply.encode(), if_etag=stored.etag, if_absent=not stored.etag)
         with suppress(errors.EtagMismatchError):
-            new_etag = await write_once(client.write_documents, account.account_id, [put])
+            new_etag = await write_once(
+                client.write_documents, account.account_id, [put], request_id=request_id
+            )
             return _build_status(account, reply, new_etag, gateways)
     raise errors.OverloadedError("the out-of-office reply keeps changing; retry later")
 

@@ -6,6 +6,7 @@ The gateways close the connections that used a password as soon as it is replace
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import secrets
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -43,8 +44,11 @@ async def hash_new_password(context: AdminContext, account_id: str, password: st
     if problem := _find_weakness(fold(account_id), password):
         verb = "should" if context.is_operator else "must"
         context.refuse_or_warn(InvalidValueError(f"the password {verb} {problem}", "password"))
+    salt = None
+    if context.request_id:  # The store recognizes a retry only if it has the same hash.
+        salt = hashlib.sha256(context.request_id + account_id.encode()).digest()[:16]
     with context.attribute_errors("password"):
-        return await asyncio.wrap_future(_HASHING.submit(passwords.hash_password, password))
+        return await asyncio.wrap_future(_HASHING.submit(passwords.hash_password, password, salt))
 
 
 def _find_weakness(name: str, password: str) -> str:
@@ -134,7 +138,12 @@ async def store_hash(
         )
     try:
         return await passwords.set_password(
-            context.bind_client(account), account.account_id, stored, name=name, dry_run=dry_run
+            context.bind_client(account),
+            account.account_id,
+            stored,
+            name=name,
+            dry_run=dry_run,
+            request_id=context.request_id,
         )
     except errors.LimitReachedError as error:
         if context.is_operator:

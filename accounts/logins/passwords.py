@@ -17,13 +17,13 @@ from mailraft.wire.addresses import MailAddress
 _HINT = "see: mailraft account password --help"
 
 
-def hash_password(password: str) -> str:
+def hash_password(password: str, salt: bytes | None = None) -> str:
     """Return the hash to store for a new password. Raises SettingsError if it is not acceptable.
 
     Hashing is slow by design, so a server calls this in a thread.
     """
     try:
-        return hashes.hash_password(password)
+        return hashes.hash_password(password, salt)
     except ValueError as error:
         raise SettingsError(str(error), _HINT) from None
 
@@ -39,7 +39,13 @@ def convert_hash(text: str, user: str) -> str:
 
 
 async def set_password(
-    client: AsyncClient, account_id: str, stored: str, *, name: str = "", dry_run: bool = False
+    client: AsyncClient,
+    account_id: str,
+    stored: str,
+    *,
+    name: str = "",
+    dry_run: bool = False,
+    request_id: bytes = b"",
 ) -> bool:
     """Store a password hash, and return whether it replaces one, whose connections then close."""
     if not stored:
@@ -48,7 +54,7 @@ async def set_password(
     if dry_run:
         check_password_change(names, name, stored)
     else:
-        await client.set_password(account_id, stored, name=name)
+        await client.set_password(account_id, stored, name=name, request_id=request_id)
     return name in names
 
 

@@ -10,6 +10,7 @@ from mailraft.client.aio.accounts import AccountCalls
 from mailraft.client.aio.changes import ChangeCalls
 from mailraft.client.aio.display import DisplayCalls
 from mailraft.client.aio.documents import DocumentCalls
+from mailraft.client.aio.identity import IdentityCalls
 from mailraft.client.aio.logins import LoginCalls
 from mailraft.client.aio.mailboxes import MailboxCalls
 from mailraft.client.aio.messages import MessageCalls
@@ -30,6 +31,7 @@ class AsyncClient(
     ChangeCalls,
     DisplayCalls,
     DocumentCalls,
+    IdentityCalls,
     LoginCalls,
     MailboxCalls,
     MessageCalls,

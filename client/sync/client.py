@@ -17,6 +17,7 @@ from mailraft.client.sync.accounts import AccountCalls
 from mailraft.client.sync.changes import ChangeCalls
 from mailraft.client.sync.display import DisplayCalls
 from mailraft.client.sync.documents import DocumentCalls
+from mailraft.client.sync.identity import IdentityCalls
 from mailraft.client.sync.logins import LoginCalls
 from mailraft.client.sync.mailboxes import MailboxCalls
 from mailraft.client.sync.messages import MessageCalls
@@ -33,6 +34,7 @@ class Client(
     ChangeCalls,
     DisplayCalls,
     DocumentCalls,
+    IdentityCalls,
     LoginCalls,
     MailboxCalls,
     MessageCalls,

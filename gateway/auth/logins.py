@@ -41,6 +41,7 @@ from mailraft.wire.addresses import (
     has_control_characters,
 )
 from mailraft.wire.name_search import SUBSTITUTE_DOMAIN, TEAM_ATTRIBUTE
+from mailraft.wire.server.account_scope import ALL, AccountScope
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +87,13 @@ class LoginCredentials:
     mechanism: str = ""
 
 
+class CallingService(NamedTuple):
+    """A service that logs its users in through the API, and the accounts that it may use."""
+
+    name: str
+    scope: AccountScope = ALL
+
+
 class AuthenticatedUser(NamedTuple):
     """The account to which a login gives access, and how the user was authenticated.
 
@@ -118,6 +126,7 @@ class LoginAttempt(NamedTuple):
     there. If a client tries to act as another user, `account` is that user and `master` is the
     account whose credentials it has sent. `backend` is the back end that accepted the credentials.
     `name` is the login name as the client sent it, and `user` the result of a successful login.
+    `service` names the certificate of a service that has passed the credentials on.
     """
 
     listener: str
@@ -129,6 +138,7 @@ class LoginAttempt(NamedTuple):
     mechanism: str = ""
     name: str = ""
     user: AuthenticatedUser | None = None
+    service: str = ""
 
 
 class AuthenticationError(Exception):
@@ -168,10 +178,37 @@ class _Progress:
     credentials: LoginCredentials
     peer: str
     listener: str
+    service: CallingService | None = None
     account_id: str = ""
     master_id: str = ""
     backend: str = ""
     user_name: str = ""  # This is the user's name according to the back end.
+
+    @property
+    def scope(self) -> AccountScope:
+        return self.service.scope if self.service else ALL
+
+    @property
+    def network(self) -> str:
+        """The key under which the throttle counts the failures of the client."""
+        network = get_network(self.peer)
+        if self.service is None:
+            return network
+        if not self.peer:
+            # With one count for the service, one user could lock all others out.
+            client = fold(self.credentials.name) or hash(self.credentials.secret)
+            return f"{self.service.name} user {client}"
+        # One tenant's service must not lock an address out of the accounts of other tenants.
+        return f"{self.service.name} {network}" if self.scope.is_limited else network
+
+    @property
+    def logged_peer(self) -> str:
+        """The client in the logs. fail2ban must not ban an address that one tenant has claimed."""
+        if self.service is None:
+            return self.peer
+        if not self.peer:
+            return self.service.name
+        return f"{self.service.name} for {self.peer}" if self.scope.is_limited else self.peer
 
 
 class LoginManager:
@@ -215,15 +252,21 @@ class LoginManager:
         }
 
     async def log_in(
-        self, credentials: LoginCredentials, peer: str, listener: str
+        self,
+        credentials: LoginCredentials,
+        peer: str,
+        listener: str,
+        service: CallingService | None = None,
     ) -> AuthenticatedUser:
         """Verify the credentials, and return the account to which they give access.
 
         `peer` is the client's IP address, and `listener` names the protocol for the metrics and the
         logs. Raises AuthenticationError, after a delay that grows with each failure. Raises
         MailraftError if the store or a back end fails, which servers must report as temporary.
+
+        A `service` may leave `peer` empty. Accounts outside its scope appear not to exist.
         """
-        progress = _Progress(self._split_master_name(credentials), peer, listener)
+        progress = _Progress(self._split_master_name(credentials), peer, listener, service)
         try:
             await self._addresses.read_table()
             if listener == _DELEGATE_LISTENER:
@@ -233,13 +276,78 @@ class LoginManager:
             user = await self._authorize(progress, user)
         except AuthenticationError as error:
             self._record_attempt(progress, error.outcome)
-            await asyncio.sleep(self._throttle.get_delay_s(get_network(peer)))
+            await asyncio.sleep(self._throttle.get_delay_s(progress.network))
             raise
         except errors.MailraftError:
             self._record_attempt(progress, "unavailable")
             raise
         self._record_attempt(progress, "ok", user)
         return user
+
+    async def resolve(self, name: str, scope: AccountScope = ALL) -> AuthenticatedUser:
+        """Return the user with a login name, for a caller who needs no credentials.
+
+        Raises AccountNotFoundError, also outside the scope, and AccountDisabledError.
+        """
+        account_id = await self._addresses.find_login_account(name)
+        account_id = account_id or await self._find_external_account(name)
+        if not account_id or account_id not in scope:
+            raise errors.AccountNotFoundError("no user has this name")
+        if self._addresses.table.is_suspended(MailAddress.parse(name).domain):
+            raise AccountDisabledError
+        account = await read_account(self._client, account_id)
+        if account is None:
+            # An account that was deleted after the first lookup must not be created again.
+            if await self._find_external_account(name) != account_id:
+                raise errors.AccountNotFoundError("no user has this name")
+            account = await self._open_account(account_id)
+        await self.groups.refresh(account.account_id, account.incarnation)
+        return self._admit(account)
+
+    async def list_backend_addresses(self, account_id: str) -> Sequence[str]:
+        """Return the addresses that the back ends list for the user of an account's name."""
+        name = account_id.removesuffix(f"@{SUBSTITUTE_DOMAIN}")
+        return [
+            address.to_unquoted()
+            for backend in self._recipients.backends
+            for address in await self._recipients.list_addresses(BackendUser(name, backend)) or ()
+        ]
+
+    async def _find_external_account(self, name: str) -> str:
+        """Return the account, existing or not, that the back ends assign to a name, or ""."""
+        if not self._has_external_backends or not name or has_control_characters(name):
+            return ""
+        account_id = await self._create_identities().find_login_account(name)
+        return account_id or await self._addresses.find_login_account(name, query_backends=True)
+
+    async def _check_claimed_scope(self, progress: _Progress) -> None:
+        """Refuse a name outside the scope before any back end sees its password."""
+        name = progress.credentials.name
+        account_id = progress.account_id or await self._find_external_account(name)
+        candidates = (
+            [account_id] if account_id else [fold(name), self._addresses.canonicalize(name)]
+        )
+        if any(each in progress.scope for each in candidates):
+            return
+        # These failures are throttled like any others, but must not lock the real user out.
+        stranger = (fold(name), "outside the scope")
+        if not self._throttle.admit(progress.network, stranger):
+            raise LoginThrottledError
+        self._throttle.record_failure(progress.network, stranger)
+        raise AuthenticationError
+
+    async def _check_accepted_scope(
+        self, progress: _Progress, user: BackendUser, claimed: ThrottledUser
+    ) -> None:
+        """Fail like a wrong password if a back end has named a user outside the scope."""
+        if await self._find_backend_account(user, progress.credentials) not in progress.scope:
+            self._throttle.record_failure(progress.network, claimed)
+            raise AuthenticationError
+
+    async def _find_backend_account(self, user: BackendUser, credentials: LoginCredentials) -> str:
+        if credentials.kind is SecretKind.TOKEN:
+            return await self._create_identities().find_token_account(user)
+        return await self._create_identities().find_account(user, credentials.name)
 
     def _split_master_name(self, credentials: LoginCredentials) -> LoginCredentials:
         """Convert the login name `user*master` to the two identities of SASL."""
@@ -268,17 +376,21 @@ class LoginManager:
         """Return the user to whom the credentials belong."""
         credentials, account, claimed = progress.credentials, None, None
         if credentials.kind is SecretKind.PASSWORD:
-            account = await self._find_login_account(credentials.name, progress.peer)
+            account = await self._find_login_account(credentials.name, progress.network)
             # An unknown name is also throttled, so that a client cannot tell it from an account.
             claimed = _identify(account) if account else self._identify_unknown(credentials.name)
             progress.account_id = account.account_id if account else ""
+            if progress.scope.is_limited:
+                await self._check_claimed_scope(progress)
         name = credentials.name
         if credentials.kind is SecretKind.PASSWORD:
             name = await self.translate_login_name(name, progress.account_id)
         request = AuthenticationRequest(
             name, credentials.secret, progress.peer, progress.listener, account
         )
-        backend, accepted = await self._query_backends(request, credentials.kind, claimed)
+        backend, accepted = await self._query_backends(request, progress, claimed)
+        if progress.scope.is_limited and not accepted.incarnation:
+            await self._check_accepted_scope(progress, BackendUser(accepted.name, backend), claimed)
         progress.backend, progress.user_name = backend.name, accepted.name
         login_domain = MailAddress.parse(credentials.name or accepted.name).domain
         if self._addresses.table.is_suspended(login_domain):
@@ -290,9 +402,11 @@ class LoginManager:
         if TEAM_ATTRIBUTE in account.attributes and not accepted.incarnation:
             raise AuthorizationError
         user = self._admit(account)
-        self._throttle.trust(get_network(progress.peer), _identify(account))
-        if request.account is None and claimed:  # Only the back end knows this login name.
-            self._throttle.trust(get_network(progress.peer), claimed)
+        # Without an address, the user of a service cannot be told from a stranger.
+        if progress.peer or progress.service is None:
+            self._throttle.trust(progress.network, _identify(account))
+            if request.account is None and claimed:  # Only the back end knows this login name.
+                self._throttle.trust(progress.network, claimed)
         modseq = accepted.modseq or user.modseq
         return user._replace(modseq=modseq, password_name=accepted.password_name)
 
@@ -321,10 +435,9 @@ class LoginManager:
         self, user: BackendUser, credentials: LoginCredentials
     ) -> account_pb2.Account:
         """Return the account of a user whom a back end has accepted, and create it if necessary."""
+        account_id = await self._find_backend_account(user, credentials)
         if credentials.kind is not SecretKind.TOKEN:
-            account_id = await self._create_identities().find_account(user, credentials.name)
             return await self._open_account(account_id)
-        account_id = await self._create_identities().find_token_account(user)
         domain = MailAddress.parse(account_id).domain  # A new local account has no domain.
         is_served = domain in self._recipient_domains or self._addresses.table.is_hosted(domain)
         if is_served or domain in ("", SUBSTITUTE_DOMAIN):
@@ -339,10 +452,12 @@ class LoginManager:
         raise AuthorizationError
 
     async def _query_backends(
-        self, request: AuthenticationRequest, kind: SecretKind, claimed: ThrottledUser
+        self, request: AuthenticationRequest, progress: _Progress, claimed: ThrottledUser
     ) -> tuple[Authenticator, Accepted]:
         """Return the first back end that accepts the credentials, and its verdict."""
-        throttle, network = self._throttle, get_network(request.peer)
+        throttle = self._throttle
+        network = progress.network
+        kind = progress.credentials.kind
         chain = [each for each in self._chain if _can_verify(each.backend, request, kind)]
         refused_by: list[str] = []
         outage: BackendUnavailableError | None = None
@@ -391,7 +506,7 @@ class LoginManager:
         progress.account_id, progress.master_id = account_id, own_id
         if account_id and not is_master and progress.listener == _DELEGATE_LISTENER:
             return await self._admit_delegate(user, account_id)
-        if not account_id or not is_master:
+        if not account_id or not is_master or account_id not in progress.scope:
             raise AuthorizationError
         account = await self._open_account(account_id)
         await self.groups.refresh(account.account_id, account.incarnation)
@@ -419,7 +534,7 @@ class LoginManager:
             previous_login_ms=account.last_login_time_ms,
         )
 
-    async def _find_login_account(self, name: str, peer: str) -> account_pb2.Account | None:
+    async def _find_login_account(self, name: str, network: str) -> account_pb2.Account | None:
         """Return the existing account against whose passwords a login name is checked."""
         account_id = await self._addresses.find_login_account(name)
         # A password in the store also works with an address that only a back end knows.
@@ -427,7 +542,7 @@ class LoginManager:
             not account_id
             and self._uses_store
             and MailAddress.parse(name).domain
-            and self._throttle.admit(get_network(peer), None)
+            and self._throttle.admit(network, None)
         ):
             # The back end is also asked for the password, which then reports the failure.
             with suppress(BackendUnavailableError, UnusableNameError):
@@ -446,13 +561,14 @@ class LoginManager:
             LoginAttempt(
                 progress.listener,
                 progress.account_id,
-                progress.peer,
+                progress.logged_peer,
                 outcome,
                 progress.master_id,
                 progress.backend,
                 progress.credentials.mechanism,
                 progress.credentials.name,
                 user,
+                progress.service.name if progress.service else "",
             )
         )
 

@@ -89,6 +89,12 @@ class Disposition(NamedTuple):
 
     outcome: str
     mailboxes: tuple[str, ...] = ()
+    shared_count: int = 0  # This many of the last mailboxes belong to other accounts.
+
+    @property
+    def own_mailboxes(self) -> tuple[str, ...]:
+        """The paths of the recipient's own mailboxes that have a copy."""
+        return self.mailboxes[: len(self.mailboxes) - self.shared_count]
 
 
 DUPLICATE: Final = Disposition("duplicate")  # An earlier attempt has committed the delivery.
@@ -121,7 +127,8 @@ class DeliveryPlan:
     def summarize(self) -> Disposition:
         """Return the outcome of the plan. A stored copy takes precedence over other actions."""
         if copies := self.copies + self.shared_copies:
-            return Disposition("delivered", tuple(each.mailbox.path for each in copies))
+            paths = tuple(each.mailbox.path for each in copies)
+            return Disposition("delivered", paths, len(self.shared_copies))
         actions = {each.action for each in self.actions}
         if "redirect" in actions:
             return Disposition("redirected")

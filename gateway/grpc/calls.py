@@ -23,6 +23,7 @@ from mailraft.router.core.failures import make_commit_unknown
 from mailraft.router.core.methods import METHODS, ApiMethod, Route, get_method
 from mailraft.wire import errors
 from mailraft.wire.server import access
+from mailraft.wire.server.account_scope import ALL, AccountScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,11 @@ class GatewayCall:
     # This client has the caller's role and name. It does not enforce the caller's scope.
     caller_client: AsyncClient
     deadline_s: float  # The servicer is cancelled at this value of time.monotonic().
+
+    @property
+    def scope(self) -> AccountScope:
+        """The accounts that the caller's certificate allows."""
+        return ALL if self.caller is None else self.caller.accounts
 
     def allows_account(self, account_id: str) -> bool:
         """Return whether an account is within the scope of the caller's certificate."""

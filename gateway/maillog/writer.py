@@ -91,6 +91,7 @@ class MailLog:
             "master": self._format_name(attempt.master),
             "mechanism": attempt.mechanism[:VALUE_MAX_CHARS],
             "backend": attempt.backend,
+            "service": attempt.service,
         }
         _write(logging.INFO if attempt.outcome == "ok" else logging.WARNING, "login", fields)
 

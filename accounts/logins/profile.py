@@ -1,0 +1,197 @@
+"""Collects what a service needs to act for a user: the principal, shares and sender addresses.
+
+Shares and aliases are spread over all shards. An unavailable shard must not keep users from their
+own mail, so it only makes the result incomplete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final
+
+from mailraft.accounts import search
+from mailraft.accounts.addresses.directory import DirectoryEntry
+from mailraft.accounts.addresses.resolver import AddressResolver
+from mailraft.accounts.shares import names
+from mailraft.accounts.shares.pointers import CONCURRENT_ACCOUNTS_MAX
+from mailraft.accounts.shares.received import LISTED_OWNERS_MAX, SharedAccount, ShareFinder
+from mailraft.client import AsyncClient, Consistency, errors
+from mailraft.client.paths import SEPARATOR
+from mailraft.common.concurrency import run_concurrently
+from mailraft.v1.common_pb2 import Principal
+from mailraft.v1.identity_pb2 import ReceivedShare, User
+from mailraft.wire.addresses import MailAddress, ascii_domain, fold
+from mailraft.wire.name_search import SUBSTITUTE_DOMAIN, is_hidden
+from mailraft.wire.server.account_scope import AccountScope
+
+STEP_TIMEOUT_S = 3.0
+SHARES_MAX_BYTES: Final = 2 * 1024 * 1024
+ADDRESSES_MAX: Final = 500
+# A longer alias is a distribution list, whose expansion would slow down each member's login.
+ALIAS_TARGETS_MAX: Final = 20
+
+# This returns the addresses that the login back ends assign to the user of an account.
+BackendAddressLookup = Callable[[str], Awaitable[Sequence[str]]]
+
+
+class ProfileReader:
+    """Reads the profile of one user within a scope. `search_client` may call SearchNames."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        search_client: AsyncClient,
+        resolver: AddressResolver,
+        list_backend_addresses: BackendAddressLookup,
+        scope: AccountScope,
+    ) -> None:
+        self._client = client
+        self._search_client = search_client
+        self._resolver = resolver
+        self._directory = resolver.create_directory()
+        self._list_backend_addresses = list_backend_addresses
+        self._scope = scope
+        self._user = User()
+        self._shares_bytes = 0
+        self._listed: set[tuple[str, str]] = set()
+
+    async def read(self, account_id: str, incarnation: str) -> User:
+        """Return the profile. Raises MailraftError if the user's groups cannot be read."""
+        user = self._user
+        shares = ShareFinder(self._client).for_user(account_id, incarnation)
+        principal = await shares.get_principal()
+        try:
+            owners = await shares.list_owners(exact=True)
+        except errors.UnavailableError:
+            user.incomplete = True
+            owners = await shares.list_owners()
+        owners = [each for each in owners if each.owner_id in self._scope]
+        if len(owners) > LISTED_OWNERS_MAX:
+            user.incomplete = True
+        user.principal.CopyFrom(self._restrict_groups(principal, owners))
+        await self._run([partial(self._add_share, each) for each in owners[:LISTED_OWNERS_MAX]])
+        user.shares.sort(key=lambda each: each.account_id)
+        sender_ids = [account_id, *(each.account_id for each in user.shares if each.send_as)]
+        await self._run([partial(self._add_addresses, each) for each in sender_ids])
+        user.sender_addresses.sort(key=lambda each: sender_ids.index(each.account_id))
+        user.state = self._client.session.state_of(account_id)
+        return user
+
+    def _restrict_groups(self, principal: Principal, owners: Sequence[SharedAccount]) -> Principal:
+        """Omit the groups that are outside the scope and have no rights within it."""
+        holder_ids = {pointer.holder_id for each in owners for pointer in each.pointers}
+        groups = [
+            each
+            for each in principal.groups
+            if each.name in self._scope or names.get_holder_id(each) in holder_ids
+        ]
+        return Principal(
+            account_id=principal.account_id, incarnation=principal.incarnation, groups=groups
+        )
+
+    async def _run(self, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:
+        async def run_one(step: Callable[[], Awaitable[None]]) -> None:
+            async with self._tolerate_failure():
+                await step()
+
+        async with self._tolerate_failure(), asyncio.timeout(STEP_TIMEOUT_S):
+            calls = (partial(run_one, each) for each in steps)
+            await run_concurrently(calls, CONCURRENT_ACCOUNTS_MAX)
+
+    @asynccontextmanager
+    async def _tolerate_failure(self) -> AsyncIterator[None]:
+        try:
+            yield
+        except (errors.MailraftError, TimeoutError):
+            self._user.incomplete = True
+
+    async def _add_share(self, owner: SharedAccount) -> None:
+        owner_id = owner.owner_id
+        view = self._client.for_principal(self._user.principal)
+        try:
+            granted = await view.get_my_rights(owner_id, consistency=Consistency.LEASE)
+            if not granted.has_grants and not granted.send_as:
+                return
+            mailboxes = await view.list_mailboxes(owner_id, consistency=Consistency.LEASE)
+        except errors.AccountNotFoundError:
+            return  # A pointer can outlive its owner.
+        share = ReceivedShare(account_id=owner_id, rights=granted.rights, send_as=granted.send_as)
+        paths = {each.id: SEPARATOR.join([*each.parent_path, each.name]) for each in mailboxes}
+        for each in sorted(mailboxes, key=lambda mailbox: paths[mailbox.id]):
+            if self._shares_bytes > SHARES_MAX_BYTES:
+                self._user.incomplete = True
+                break
+            listed = share.mailboxes.add(
+                mailbox_id=each.id, path=paths[each.id], role=each.role, rights=each.my_rights
+            )
+            self._shares_bytes += listed.ByteSize()
+        self._user.shares.append(share)
+
+    async def _add_addresses(self, owner_id: str) -> None:
+        """Add the addresses of an account, and then those of the aliases that lead to it."""
+        await self._add_name(owner_id, owner_id)
+        async with self._tolerate_failure():
+            for address in await self._list_backend_addresses(owner_id):
+                await self._add_name(owner_id, address)
+        reached = [owner_id]
+        for name in reached:  # The list grows while nested aliases are found.
+            local_part = self._resolver.delimiter.fold_user(name)
+            for holder in await search.find_holders(self._search_client, local_part):
+                if holder.name not in reached and await self._leads_to(holder, name):
+                    reached.append(holder.name)
+                    await self._add_name(owner_id, holder.name)
+            if len(reached) > ADDRESSES_MAX:
+                raise errors.LimitReachedError("the account has too many aliases")
+
+    async def _leads_to(self, holder: DirectoryEntry, name: str) -> bool:
+        local_part, domain = MailAddress.parse(holder.name)
+        if not local_part or is_hidden(holder.name) or len(holder.targets) > ALIAS_TARGETS_MAX:
+            return False
+        fold_user = self._resolver.delimiter.fold_user
+        for target in holder.targets:
+            if fold_user(target) == fold_user(name):
+                entry = await self._directory.find_target(holder, target, domain)
+                if entry is not None and entry.name == name:
+                    return True
+        return False
+
+    async def _add_name(self, owner_id: str, name: str) -> None:
+        for address in self._list_addresses(name):
+            key = (owner_id, fold(address))
+            is_visible = (
+                address in self._scope or self._resolver.canonicalize(address) in self._scope
+            )
+            if key in self._listed or not is_visible or not await self._may_use(owner_id, address):
+                continue
+            if len(self._listed) >= ADDRESSES_MAX:
+                raise errors.LimitReachedError("the user has too many addresses")
+            self._listed.add(key)
+            self._user.sender_addresses.add(email=address, account_id=owner_id)
+
+    def _list_addresses(self, name: str) -> Iterator[str]:
+        """Yield the addresses of a name in its own or the local domains, and in alias domains."""
+        table = self._resolver.table
+        address = MailAddress.parse(name)
+        if address.domain == SUBSTITUTE_DOMAIN:
+            return
+        domains = [address.domain] if address.domain else list(table.local_domains)
+        targets = set(map(ascii_domain, domains))
+        domains += sorted(each.name for each in table.records.values() if each.alias_of in targets)
+        for domain in domains:
+            if not table.is_suspended(domain):
+                try:
+                    yield address._replace(domain=domain).to_quoted()
+                except ValueError:  # An account id need not be a valid address.
+                    return
+
+    async def _may_use(self, owner_id: str, address: str) -> bool:
+        """Apply the rule of Postfix's `senders` table, so that a listed address is not refused."""
+        user_id = self._user.principal.account_id
+
+        async def list_delegates(account_id: str) -> list[str]:
+            return [user_id] if account_id == owner_id else []
+
+        return user_id in await self._resolver.find_senders(address, list_delegates)
