@@ -272,8 +272,10 @@ def _set_internal_time(
         message.internal_time_ms, message.exact_time_ms = 1, 0
 
 
-def to_selector(messages: Messages) -> common_pb2.MessageSelector:
-    """Convert a list of message ids or a UID set to a MessageSelector."""
+def to_selector(messages: Messages | common_pb2.ThreadSelector) -> common_pb2.MessageSelector:
+    """Convert a list of message ids, a UID set or a thread to a MessageSelector."""
+    if isinstance(messages, common_pb2.ThreadSelector):
+        return common_pb2.MessageSelector(thread=messages)
     if isinstance(messages, common_pb2.UidSet):
         return common_pb2.MessageSelector(uid_set=messages)
     return common_pb2.MessageSelector(ids=to_message_ids(messages))

@@ -28,6 +28,7 @@ TOKEN_MAX_CHARS = 2_048  # A page token can hold an account id and the name of a
 _VERSION = "1"
 _ETAG = "E"
 _INCARNATION = "I"
+_POSITIONS = 1 << 32  # This exceeds the number of changes that one MODSEQ can have.
 _CHECK = struct.Struct(">H")
 _PAGE = struct.Struct(">IQ")
 _URL_SAFE = bytes.maketrans(b"+/", b"-_")
@@ -86,6 +87,25 @@ def decode_state(token: str) -> StateToken:
     if len(numbers) != 4:
         raise ValueError(f"invalid state token: {token!r}")
     return StateToken(*numbers)
+
+
+def encode_delegate_state(state: StateToken, rights_hash: int) -> str:
+    """Encode a state with a 32-bit hash of a delegate's rights, which must not be 0.
+
+    Clients of all releases compare states. To `decode_state`, this token is the previous MODSEQ
+    with a position after all changes of the next one, which is the same point in the history.
+    """
+    position = rights_hash * _POSITIONS + state.position
+    return encode_state(state._replace(modseq=state.modseq - 1, position=position))
+
+
+def decode_delegate_state(token: str) -> tuple[StateToken, int]:
+    """Return the state in any state token, and its hash of rights or 0. Raise ValueError."""
+    state = decode_state(token)
+    if state.position < _POSITIONS or state.is_end:
+        return state, 0
+    rights_hash, position = divmod(state.position, _POSITIONS)
+    return state._replace(modseq=state.modseq + 1, position=position), rights_hash
 
 
 def encode_etag(state: StateToken) -> str:

@@ -191,7 +191,7 @@ class ClientBase:
         return response
 
     async def _write_in_steps(self, request: Any, args: WriteArgs) -> Any:
-        """Run a mutation that may need several steps for a large UID set, and merge the responses.
+        """Run a mutation that may need several steps for many messages, and merge the responses.
 
         Each step uses a request id that is derived from the first one. A retry of the whole call
         with that id is therefore safe: a completed step returns its original response, including
@@ -199,6 +199,8 @@ class ClientBase:
         did not reach the requested write acknowledgement level.
         """
         first_id, merged, level_not_met = calls.get_request_id(args), None, False
+        selector = request.messages.WhichOneof("selector")
+        remaining = "remaining_thread" if selector == "thread" else "remaining"
         for number in range(calls.COMMANDS_MAX):
             request.request_id = derive_step_id(first_id, number)
             request.write_options.CopyFrom(self._build_write_options(args, request.account_id))
@@ -213,17 +215,17 @@ class ClientBase:
                 raise to_call_error(error, first_id, partly_applied=number > 0) from None
             level_not_met = level_not_met or not is_level_met(response.served)
             if merged is None and not response.HasField(
-                "remaining"
+                remaining
             ):  # Most calls need only one step.
                 merged = response
                 break
             if merged is None:
                 merged = type(response)()
-            merged.ClearField("remaining")
+            merged.ClearField(remaining)
             merged.MergeFrom(response)
-            if not response.HasField("remaining"):
+            if not response.HasField(remaining):
                 break
-            request.messages.uid_set.CopyFrom(response.remaining)
+            getattr(request.messages, selector).CopyFrom(getattr(response, remaining))
         if level_not_met:
             raise LevelNotMetError(result=merged)
         return merged

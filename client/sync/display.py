@@ -12,7 +12,7 @@ from typing import Unpack
 from mailraft.client.options import ReadArgs
 from mailraft.client.part_download import PartDownload
 from mailraft.client.sync.bodies import BodyCalls
-from mailraft.v1 import display_pb2
+from mailraft.v1 import common_pb2, display_pb2
 from mailraft.wire import errors
 
 
@@ -51,6 +51,40 @@ class DisplayCalls(BodyCalls):
         response: display_pb2.GetDisplayMessageResponse = self._read(request, args)
         if part_id and not response.HasField("attached_envelope"):
             raise errors.FeatureNotEnabledError("opening an attached message needs release 0.7.0")
+        return response
+
+    def get_display_thread(
+        self,
+        account_id: str,
+        thread_id: str,
+        *,
+        trash: common_pb2.TrashFilter.ValueType = common_pb2.TRASH_FILTER_UNSPECIFIED,
+        newest_first: bool = False,
+        page_size: int = 0,
+        page_token: str = "",
+        max_text_bytes: int = 0,
+        header_names: Sequence[str] = (),
+        convert_html: bool = False,
+        **args: Unpack[ReadArgs],
+    ) -> display_pb2.GetDisplayThreadResponse:
+        """Return a page of a thread's messages, each decoded as by get_display_message.
+
+        Messages in the Trash are left out unless `trash` selects them or the thread has no others.
+        A message whose body cannot be read has an `error`. Continue with `next_page_token` until it
+        is empty. Raises MessageNotFoundError if there is no such thread.
+        """
+        request = display_pb2.GetDisplayThreadRequest(
+            account_id=account_id,
+            thread_id=thread_id,
+            trash=trash,
+            newest_first=newest_first,
+            page_size=page_size,
+            page_token=page_token,
+            max_text_bytes=max_text_bytes,
+            header_names=header_names,
+            convert_html=convert_html,
+        )
+        response: display_pb2.GetDisplayThreadResponse = self._read(request, args)
         return response
 
     def download_part(

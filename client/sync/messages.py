@@ -38,7 +38,8 @@ class MessageCalls(BodyCalls, FlagCalls):
 
     A mutation selects messages by at most 1,000 ids, or by any number of UIDs of one mailbox. UIDs
     are processed in steps of 1,000. Each step is atomic, but an error can leave earlier steps
-    applied.
+    applied. modify_keywords and move_messages also accept a ThreadSelector (feature level 6), and
+    process a long thread in such steps.
     """
 
     def deliver(
@@ -346,7 +347,7 @@ class MessageCalls(BodyCalls, FlagCalls):
     def modify_keywords(
         self,
         account_id: str,
-        messages: Messages,
+        messages: Messages | common_pb2.ThreadSelector,
         *,
         add: Sequence[str] = (),
         remove: Sequence[str] = (),
@@ -418,7 +419,7 @@ class MessageCalls(BodyCalls, FlagCalls):
     def move_messages(
         self,
         account_id: str,
-        messages: Messages,
+        messages: Messages | common_pb2.ThreadSelector,
         to: Mailbox,
         *,
         source: Mailbox = "",
@@ -432,6 +433,9 @@ class MessageCalls(BodyCalls, FlagCalls):
         `source` is the mailbox to remove the messages from, and is needed only if they are selected
         by id. With `duplicate` (feature level 4), a message that the target already contains is
         added again with a new UID.
+
+        Without `source`, a thread leaves all its mailboxes except Sent, Drafts, Scheduled, Junk
+        and, unless the selector sets `trash`, the Trash.
 
         Raises MailboxNotFoundError or UidValidityMismatchError.
         """

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from typing import TypeVar
 
@@ -17,9 +18,8 @@ from mailraft.node.mailstore.queries import changes, deleted_mailboxes, thread_i
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps, run_in_thread, wait_for
 from mailraft.node.query_index.table import ROW, Column, QueryTable, Rows
-from mailraft.node.query_index.threads import ThreadCounts
+from mailraft.node.query_index.threads import ThreadCounts, find_trash
 from mailraft.node.search_index.history import PinnedAccount
-from mailraft.v1 import common_pb2
 
 # One update reads about this many changes and new messages. Other calls can run between updates.
 UPDATE_ROWS = 4_096
@@ -84,10 +84,14 @@ class AccountIndex:
             return run()
         return (yield from wait_for(lambda: run_in_thread(run)))
 
+    def follow_merges(self, account: PinnedAccount, thread: int) -> list[int]:
+        """Return a thread and those into which it was merged in turn. The last one is current."""
+        return thread_ids.follow_merges(account.view, account.prefix, thread)
+
     def open_list(self, account: PinnedAccount, definition: ListDefinition) -> Steps[ResultList]:
         """Return a list, which starts over if a thread in its filter has been merged."""
         resolved = thread_ids.resolve_filter(
-            account.view, account.prefix, definition.serialized_filter
+            definition.serialized_filter, partial(self.follow_merges, account)
         )
         cached = self.lists.get(definition)
         if (
@@ -102,8 +106,7 @@ class AccountIndex:
 
     def count_threads(self, account: PinnedAccount) -> Steps[ThreadCounts]:
         """Return the thread counts of all mailboxes. The table must be up to date."""
-        role = keys.mailbox_role(account.prefix, common_pb2.MAILBOX_ROLE_TRASH)
-        trash = int.from_bytes(account.view.get(role) or b"")
+        trash = find_trash(account)
 
         def count() -> ThreadCounts:
             self._counts = ThreadCounts(trash)
@@ -131,7 +134,7 @@ class AccountIndex:
             return True
         entries, expunged = [], []
         for number, stored in _read_messages(account, progress):
-            if stored and (message := deleted_mailboxes.decode_visible_message(stored, cleared)):
+            if stored and (message := self._decode(stored, cleared)):
                 entries.append(self.table.encode(message))
             else:
                 expunged.append(number)
@@ -153,6 +156,12 @@ class AccountIndex:
             yield from self.compute(store)
         self.progress = progress
         return is_current
+
+    def _decode(
+        self, stored: bytes, cleared: deleted_mailboxes.ClearingMailboxes
+    ) -> record_pb2.MessageRecord | None:
+        """Decode a message record, or return None if it does not belong in the table."""
+        return deleted_mailboxes.decode_visible_message(stored, cleared)
 
     def _store(self, entries: Column, expunged: list[int]) -> Rows:
         table, counts = self.table, self._counts

@@ -13,6 +13,7 @@ from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import GroupId, View
 from mailraft.node.engine import keys
 from mailraft.node.query_index.account_index import AccountIndex
+from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.result_list import ListDefinition
 from mailraft.node.query_index.steps import Steps, run_in_thread, wait_for
 from mailraft.node.query_index.table_files import TableFiles
@@ -25,6 +26,9 @@ QUERY_CACHE_BYTES_DEFAULT = 256 * 1024 * 1024
 LARGE_ACCOUNT_MESSAGES = 20_000
 # The estimate of the memory for one message in a table, and again in a list that is being built.
 _MESSAGE_BYTES = 64
+
+# The key prefix of an account and, for a PartialIndex, its mailboxes.
+_IndexKey = bytes | tuple[bytes, frozenset[int]]
 
 
 class QueryCache(Collector):
@@ -41,13 +45,13 @@ class QueryCache(Collector):
         get_generation: Callable[[GroupId], int] = lambda _: 0,
     ) -> None:
         self.max_bytes, self._files, self._get_generation = max_bytes, files, get_generation
-        self._indexes: OrderedDict[bytes, AccountIndex] = OrderedDict()
+        self._indexes: OrderedDict[_IndexKey, AccountIndex] = OrderedDict()
         self._size_bytes = 0
         self._reserved_bytes = 0  # The estimated size of the tables and lists being created.
         self._loads = {"store": 0, "file": 0}
 
-    def __contains__(self, prefix: bytes) -> bool:
-        return prefix in self._indexes
+    def __contains__(self, key: _IndexKey) -> bool:
+        return key in self._indexes
 
     @property
     def is_building(self) -> bool:
@@ -65,23 +69,31 @@ class QueryCache(Collector):
 
     @contextmanager
     def use(
-        self, prefix: bytes, messages: int, definition: ListDefinition | None = None
+        self,
+        prefix: bytes,
+        messages: int,
+        definition: ListDefinition | None = None,
+        mailboxes: frozenset[int] | None = None,
     ) -> Iterator[AccountIndex]:
         """Protect the index of an account with so many messages, and one list, from eviction.
 
-        Raises OVERLOADED if they would have to be built while too many others are.
+        With `mailboxes`, the index has only their messages. Raises OVERLOADED if the index or the
+        list would have to be built while too many others are.
         """
-        index = self._indexes.get(prefix) or AccountIndex()
+        key: _IndexKey = prefix if mailboxes is None else (prefix, mailboxes)
+        index = self._indexes.get(key)
+        if index is None:
+            index = AccountIndex() if mailboxes is None else PartialIndex(mailboxes)
         is_new_list = definition is not None and not (
             definition in index.lists or definition in index.users
         )
-        needed_bytes = ((prefix not in self) + is_new_list) * messages * _MESSAGE_BYTES
+        needed_bytes = ((key not in self) + is_new_list) * messages * _MESSAGE_BYTES
         # One account, however large, leaves enough for others.
         limit_bytes = max(self.max_bytes, QUERY_CACHE_BYTES_DEFAULT)
         needed_bytes = min(needed_bytes, limit_bytes * 2 // 5)
         if self._reserved_bytes + needed_bytes > limit_bytes:
             raise errors.OverloadedError("too many lists are being built on this node; retry later")
-        self._indexes[prefix] = index
+        self._indexes[key] = index
         self._reserved_bytes += needed_bytes
         index.users[definition] += 1
         try:
@@ -89,7 +101,7 @@ class QueryCache(Collector):
         finally:
             self._reserved_bytes -= needed_bytes
             index.users -= Counter([definition])
-            self._indexes.move_to_end(prefix)
+            self._indexes.move_to_end(key)
             self._evict()
 
     @asynccontextmanager
@@ -109,7 +121,8 @@ class QueryCache(Collector):
     ) -> Steps[bool]:
         """Do one update of a locked index, and return whether its table is up to date."""
         if not account.continues(index.progress):
-            files = self._files
+            # A file has the messages of all mailboxes.
+            files = None if isinstance(index, PartialIndex) else self._files
             if files is not None and account.record.used_messages >= LARGE_ACCOUNT_MESSAGES:
 
                 def load() -> None:
@@ -120,10 +133,10 @@ class QueryCache(Collector):
             self._loads["file" if account.continues(index.progress) else "store"] += 1
         return (yield from index.update(account, should_pause))
 
-    def discard(self, prefix: bytes) -> None:
+    def discard(self, key: _IndexKey) -> None:
         """Evict the index of an account, unless it is in use."""
-        if prefix in self and not self._indexes[prefix].users:
-            self._size_bytes -= self._indexes.pop(prefix).charged_bytes
+        if key in self and not self._indexes[key].users:
+            self._size_bytes -= self._indexes.pop(key).charged_bytes
 
     def collect(self) -> Iterable[Metric]:
         loads = CounterMetricFamily(

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 
+from mailraft.node.engine import keys
 from mailraft.node.query_index.table import Column, Mask, QueryTable, Rows, expand_ranges
+from mailraft.node.search_index.history import PinnedAccount
+from mailraft.v1 import common_pb2
 
 PARTICIPANTS_MAX = 10
 
@@ -60,9 +64,33 @@ class ThreadTotals:
     sender_messages: list[int] = field(default_factory=list)
 
 
-def summarize(table: QueryTable, threads: Column, matches: Mask) -> dict[int, ThreadTotals]:
-    """Return the totals of some threads. `matches` marks the rows that a query selects."""
-    rows = _find_live_members(table, threads)
+def find_role(account: PinnedAccount, role: int) -> int:
+    """Return the number of the mailbox with a role, or 0 if there is none."""
+    return int.from_bytes(account.view.get(keys.mailbox_role(account.prefix, role)) or b"")
+
+
+def find_trash(account: PinnedAccount) -> int:
+    """Return the number of the mailbox with the role TRASH, or 0 if there is none."""
+    return find_role(account, common_pb2.MAILBOX_ROLE_TRASH)
+
+
+def is_outside_trash(table: QueryTable, rows: Rows, trash: int) -> Mask:
+    """Return for each row of a live message whether it is in a mailbox other than the Trash."""
+    return table.map_labels(rows, lambda each: each.mailboxes != (trash,))
+
+
+def summarize(
+    table: QueryTable, threads: Column, matches: Mask, mailbox: int, trash: int
+) -> dict[int, ThreadTotals]:
+    """Return the totals of some threads in a list of a mailbox, or with 0, of all mailboxes.
+
+    `matches` marks the rows that the query selects. The Trash is kept apart as in ThreadCounts.
+    """
+    rows = find_live_members(table, threads)
+    if trash and mailbox == trash:
+        rows = rows[table.is_in_mailbox(rows, trash)]
+    elif trash:
+        rows = rows[matches[rows] | is_outside_trash(table, rows, trash)]
     rows = rows[np.lexsort((table["received"][rows], table["thread"][rows]))[::-1]]
     numbers, newest, groups = np.unique(
         table["thread"][rows], return_index=True, return_inverse=True
@@ -91,7 +119,7 @@ def summarize(table: QueryTable, threads: Column, matches: Mask) -> dict[int, Th
 
 def collect_keywords(table: QueryTable, threads: Column) -> dict[int, ThreadKeywords]:
     """Return the keywords of each of the threads that has a message."""
-    rows = _find_live_members(table, threads)
+    rows = find_live_members(table, threads)
     numbers, groups = np.unique(table["thread"][rows], return_inverse=True)
     found: dict[int, ThreadKeywords] = {}
     for key in np.unique(groups << 32 | table["label"][rows]).tolist():
@@ -101,6 +129,7 @@ def collect_keywords(table: QueryTable, threads: Column) -> dict[int, ThreadKeyw
     return found
 
 
-def _find_live_members(table: QueryTable, threads: Column) -> Rows:
+def find_live_members(table: QueryTable, threads: Sequence[int] | Column) -> Rows:
+    """Return the rows of some threads in ascending order, without expunged messages."""
     rows = table.find_members(threads)
     return rows[table.is_in_mailbox(rows, 0)]

@@ -27,6 +27,7 @@ from mailraft.node.services.cluster import ClusterHandler, Maps
 from mailraft.node.services.reading import blobs, derived, flags, messages, recoverable
 from mailraft.node.services.reading import documents as document_reads
 from mailraft.node.services.reading.display import DisplayHandler
+from mailraft.node.services.reading.display_thread import DisplayThreadHandler
 from mailraft.node.services.reading.mailboxes import MailboxReadHandler
 from mailraft.node.services.reading.pages import PageCache
 from mailraft.node.services.reading.query import QueryHandler
@@ -68,6 +69,7 @@ def create_services(
     steps = ReadScheduler()
     runner = QueryRunner(steps, query_cache or QueryCache(), index)
     structures = StructureService()
+    display = DisplayHandler(structures)
     accounts = AccountHandler()
     relay = SessionRelay(node, stopping)
     services = [
@@ -81,22 +83,23 @@ def create_services(
             expunge,
             derived,
             flags.FlagHandler(),
-            keywords,
+            keywords.KeywordHandler(runner),
             messages,
             moves,
+            moves.MoveHandler(runner),
             recoverable,
             waiting,
             messages.MessageBatchHandler(index),
             messages.ListingHandler(steps, pages or PageCache()),
             SearchHandler(steps, index, runner),
-            ThreadHandler(steps),
+            ThreadHandler(steps, runner),
             WatchHandler(node, stopping),
             WatchShardHandler(stopping),
         ),
         bind_service("QueryService", QueryHandler(steps, runner)),
         bind_service("FeedService", FeedHandler(stopping)),
         bind_service("BlobService", blobs, structures, UploadHandler()),
-        bind_service("DisplayService", DisplayHandler(structures)),
+        bind_service("DisplayService", display, DisplayThreadHandler(runner, display)),
         bind_service("DocumentService", document_reads, document_writes),
         bind_service(
             "LoginService",

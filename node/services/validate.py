@@ -155,7 +155,7 @@ def check_attributes(attributes: Mapping[str, str], field: str) -> None:
 
 def parse_state(value: str, field: str) -> tokens.StateToken:
     try:
-        return tokens.decode_state(value)
+        return tokens.decode_delegate_state(value)[0]
     except ValueError:
         raise bad_field_error(field, "is not a valid state token") from None
 

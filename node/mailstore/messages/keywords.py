@@ -49,6 +49,7 @@ def modify(context: CommandContext, command: command_pb2.ModifyKeywords) -> comm
     outcome = command_pb2.ChangeOutcome(
         not_found=selected.not_found, resume_uid=selected.resume_uid
     )
+    outcome.resume_message = command.messages.resume_message
     for selected_message in selected.found:
         if is_modified_since(selected_message, command):
             outcome.modified.add(message=selected_message.message.message, uid=selected_message.uid)

@@ -13,6 +13,7 @@ from mailraft.node.mailstore.errors import MailstoreError, bad_field_error, chec
 from mailraft.node.mailstore.messages import blobs, memberships, messages, selection
 from mailraft.node.mailstore.messages.keywords import is_modified_since
 from mailraft.node.mailstore.messages.selection import SelectedMessage
+from mailraft.node.mailstore.queries import changes_rows
 from mailraft.node.mailstore.rights.delegate import restrict_keywords
 from mailraft.node.mailstore.transaction import CommandContext
 from mailraft.v1 import error_pb2
@@ -60,10 +61,13 @@ def move(context: CommandContext, command: command_pb2.MoveMessages) -> command_
     account = open_account(context, command)
     target = account.edit_target_mailbox(command.target)
     selected = selection.select(account, command.messages)
+    if command.messages.is_thread and not command.source:
+        return _move_thread(account, command, selected.found, target)
     source = selected.mailbox or account.read_mailbox(command.source).mailbox
     if selected.mailbox and command.source not in {0, selected.mailbox}:
         raise bad_field_error("source_mailbox_id: must be the mailbox that the UIDs refer to")
     outcome = command_pb2.MapOutcome(not_found=selected.not_found, resume_uid=selected.resume_uid)
+    outcome.resume_message = command.messages.resume_message
     by_source_uid: list[tuple[int, SelectedMessage]] = []
     for selected_message in selected.found:
         membership = memberships.find(selected_message.message, source)
@@ -132,6 +136,31 @@ def copy(context: CommandContext, command: command_pb2.CopyMessages) -> command_
             membership = memberships.join(account, target, message)
             account.record_message_updated(message)
         _add_mapping(outcome, selected_message, selected_message.uid, target, membership)
+    return command_pb2.Reply(format=rules.FORMAT, mapped=outcome, state=account.close())
+
+
+def _move_thread(
+    account: AccountChange,
+    command: command_pb2.MoveMessages,
+    found: list[SelectedMessage],
+    target: record_pb2.MailboxRecord,
+) -> command_pb2.Reply:
+    """Move the messages of a thread out of several mailboxes."""
+    sources = set(command.thread_sources) - {target.mailbox}
+    outcome = command_pb2.MapOutcome(resume_message=command.messages.resume_message)
+    for selected in found:
+        current = selected.message.memberships
+        left = [(each.mailbox, each.uid) for each in current if each.mailbox in sources]
+        if not left:  # The message was moved after the leader had selected it.
+            continue
+        message = _update_one(account, selected, [target], sources, {})
+        for mailbox, uid in left:
+            changes_rows.identify_vanished(
+                account.txn, account.prefix, mailbox, uid, message.message, account.modseq
+            )
+        membership = memberships.find(message, target.mailbox)
+        assert membership is not None
+        _add_mapping(outcome, selected, 0, target, membership)
     return command_pb2.Reply(format=rules.FORMAT, mapped=outcome, state=account.close())
 
 

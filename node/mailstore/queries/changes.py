@@ -8,7 +8,7 @@ the offset in the record is part of the state.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias, TypeVar
 
@@ -26,6 +26,10 @@ ObjectKind: TypeAlias = record_pb2.ObjectKind.ValueType
 THREAD = record_pb2.ObjectKind.ValueType(100)
 # A document is identified by its name, and every other object by its number.
 ObjectKey: TypeAlias = int | str
+# Given a MODSEQ and its record, this returns each change as a caller sees it, or None to hide it.
+ChangeTranslator: TypeAlias = Callable[
+    [int, record_pb2.ChangeRecord], Sequence[record_pb2.ObjectChange | None]
+]
 _MESSAGE = record_pb2.OBJECT_KIND_MESSAGE
 _MAILBOX = record_pb2.OBJECT_KIND_MAILBOX
 _CREATED = record_pb2.CHANGE_KIND_CREATED
@@ -110,8 +114,11 @@ class _ChangePage:
         # Maps each thread to the net changes of the messages that joined or left it.
         self.threads: dict[int, dict[int, _NetChange]] = {}
 
-    def try_add(self, change: record_pb2.ObjectChange) -> bool:
+    def try_add(self, change: record_pb2.ObjectChange | None) -> bool:
         """Add a change to the page and return True, or return False if the page is full."""
+        if change is None:
+            self._scanned += 1
+            return self._scanned <= SCANNED_CHANGES_MAX
         key = change.object, change.name or change.number
         is_requested = self._kinds is None or change.object in self._kinds
         thread_changes = _list_thread_changes(change) if self._includes_threads else ()
@@ -202,6 +209,7 @@ def list_changes(
     since: ChangePosition,
     kinds: Collection[ObjectKind] | None,
     count: int,
+    translate: ChangeTranslator | None = None,
 ) -> AccountChanges:
     """Return a page of up to `count` ids of objects that changed after the position `since`.
 
@@ -215,8 +223,9 @@ def list_changes(
     position, full = since, False
     for modseq, row in scan_records(view, prefix, since, record.modseq):
         begin = since.position if modseq == since.modseq + 1 else 0
-        for index in range(begin, len(row.changes)):
-            if not page.try_add(row.changes[index]):
+        visible = row.changes if translate is None else translate(modseq, row)
+        for index in range(begin, len(visible)):
+            if not page.try_add(visible[index]):
                 position, full = ChangePosition(modseq - 1, index), True
                 break
         if full:

@@ -5,8 +5,10 @@ has one, under MembershipRecord.modseq, the MODSEQ of its last change in this ma
 keywords or Deleted flag). A later change moves the row. The rows above a MODSEQ therefore list each
 message that changed since then exactly once, and the rows above 0 list the entire mailbox.
 
-A `vanished` row has the key (mailbox, MODSEQ, UID) and no value. Every UID that left the mailbox
-has one, under the MODSEQ of its removal. UIDs are never reused, so a UID has at most one such row.
+A `vanished` row has the key (mailbox, MODSEQ, UID). Every UID that left the mailbox has one, under
+the MODSEQ of its removal. UIDs are never reused, so a UID has at most one such row. Its value is
+empty, except that a move of a thread from several mailboxes stores the message number, which
+rights/visible_changes.py could not deduce.
 
 ListMailboxChanges scans both kinds of rows from (mailbox, since + 1) and merges them by MODSEQ (RFC
 7162 section 3.2.5). All rows of one command share a MODSEQ, so a page that ends between two MODSEQs
@@ -57,6 +59,13 @@ def record_vanished(
     """Record that a UID, last changed at `previous_modseq`, left a mailbox at `modseq`."""
     txn.delete(keys.modseq_index(prefix, mailbox, previous_modseq, uid))
     txn.put(keys.vanished_record(prefix, mailbox, modseq, uid), b"")
+
+
+def identify_vanished(
+    txn: Transaction, prefix: bytes, mailbox: int, uid: int, message: int, modseq: int
+) -> None:
+    """Add the message number to the row of a UID that left a mailbox at `modseq`."""
+    txn.put(keys.vanished_record(prefix, mailbox, modseq, uid), keys.U64.pack(message))
 
 
 def trim(txn: Transaction, prefix: bytes, mailbox: int, modseq: int) -> None:

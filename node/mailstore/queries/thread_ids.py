@@ -7,7 +7,7 @@ therefore found under the thread ID that it shows.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -30,16 +30,16 @@ class ResolvedFilter(NamedTuple):
 
 def resolve(view: View, prefix: bytes, thread: int) -> int:
     """Return the thread that a number stands for, which is that number unless it was merged."""
-    return _follow_merges(view, prefix, thread)[-1]
+    return follow_merges(view, prefix, thread)[-1]
 
 
-def resolve_filter(view: View, prefix: bytes, serialized_filter: bytes) -> ResolvedFilter:
-    """Parse a validated filter, and replace the IDs of merged threads in it."""
+def resolve_filter(serialized_filter: bytes, follow: Callable[[int], list[int]]) -> ResolvedFilter:
+    """Parse a validated filter, and replace the IDs of merged threads by means of `follow`."""
     message_filter = MessageFilter.FromString(serialized_filter)
     merged_threads: set[int] = set()
     for condition in _find_thread_conditions(message_filter):
         with suppress(ValueError):  # A malformed ID matches no message.
-            path = _follow_merges(view, prefix, tokens.parse_thread_id(condition.thread_id))
+            path = follow(tokens.parse_thread_id(condition.thread_id))
             if len(path) > 1:
                 condition.thread_id = tokens.format_thread_id(path[-1])
                 merged_threads.update(path)
@@ -53,7 +53,8 @@ def scan_member_numbers(view: View, prefix: bytes, thread: int) -> Iterator[int]
         yield keys.parse_message_number(key)
 
 
-def _follow_merges(view: View, prefix: bytes, thread: int) -> list[int]:
+def follow_merges(view: View, prefix: bytes, thread: int) -> list[int]:
+    """Return a thread and those into which it was merged in turn. The last one is current."""
     path = [thread]
     while stored := view.get(keys.thread_record(prefix, path[-1])):
         merged_into = record_pb2.ThreadRecord.FromString(stored).merged_into

@@ -24,8 +24,11 @@ These rules keep a delegate within its rights:
   prevented: A revocation is lost, or a denied append is reported as stored.
 - Without `r` in the whole account, a delegate can name only the blobs of its own uploads. Failure
   prevented: Appending a guessed blob ID copies hidden mail into a readable mailbox.
-- Without that right, responses have no thread IDs. Failure prevented: Appending a reply reveals
-  whether a hidden message has a certain Message-ID.
+- Without that right, responses have no stored thread IDs, and threads are computed from the
+  readable messages alone. Failure prevented: Appending a reply reveals whether a hidden message has
+  a certain Message-ID, or a row shows the sender or the text of a hidden message.
+- Such a delegate's states identify its rights. Failure prevented: After it has joined or left a
+  group, a list of changes omits the messages that it has gained or lost.
 - Caches hold complete pages, and each response is redacted afterwards. Failure prevented: One user
   receives the page of another.
 - UndeleteMessages does not fall back to an INBOX that has grants. Failure prevented: The mail of a

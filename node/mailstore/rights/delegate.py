@@ -55,6 +55,19 @@ class Delegate:
         """Whether the delegate may read every present and future mailbox of the account."""
         return self.has(WHOLE_ACCOUNT, rights.READ)
 
+    @property
+    def reads_anything(self) -> bool:
+        return bool(self.unite_rights() & rights.READ)
+
+    def list_readable_mailboxes(self) -> frozenset[int]:
+        """Return the mailboxes that a delegate without `reads_everything` may read."""
+        return frozenset(
+            mailbox
+            for record in self.records
+            for mailbox, mask in zip(record.mailboxes, record.rights, strict=True)
+            if mask & rights.READ
+        )
+
     def get_rights(self, mailbox: int) -> int:
         """Return the rights in a mailbox, which include those in the whole account."""
         mask = 0

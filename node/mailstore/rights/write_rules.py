@@ -135,7 +135,11 @@ def _check_update_memberships(scope: _WriteScope, command: pb.UpdateMemberships)
 
 
 def _check_move(scope: _WriteScope, command: pb.MoveMessages) -> None:
-    scope.delegate.require(command.messages.uids.mailbox or command.source, _REMOVE)
+    sources = [command.messages.uids.mailbox or command.source]
+    if command.messages.is_thread and not command.source:
+        sources = command.thread_sources[:]
+    for mailbox in sources:
+        scope.delegate.require(mailbox, _REMOVE)
     scope.require_target(command.target)
 
 

@@ -56,13 +56,13 @@ class MailboxReadHandler:
         def count_and_respond(turn: QueryTurn) -> Steps[_Response]:
             counts = yield from turn.index.count_threads(turn.account)
             return respond(
-                request, turn.snapshot, counts if _shows_threads(turn.snapshot) else None
+                request, turn.snapshot, counts if _shows_threads(request, turn.snapshot) else None
             )
 
         account_id, runner = request.account_id, self._runner
         validate.check_account_id(account_id)
         snapshot = await read_levels.read_account(account_id, request.read_options, call)
-        if not _shows_threads(snapshot):
+        if not _shows_threads(request, snapshot):
             return respond(request, snapshot, None)
         if request.thread_counts:
             return await runner.read_table(account_id, snapshot, count_and_respond, call)
@@ -114,9 +114,15 @@ def find_requested_mailbox(
     return record
 
 
-def _shows_threads(snapshot: AccountReadView) -> bool:
-    """Return whether the caller may see thread counts, which depend on all mailboxes."""
-    return snapshot.delegate is None or snapshot.delegate.reads_everything
+def _shows_threads(
+    request: pb.GetMailboxRequest | pb.ListMailboxesRequest, snapshot: AccountReadView
+) -> bool:
+    """Return whether the caller may receive thread counts."""
+    delegate = snapshot.delegate
+    if delegate is None or delegate.reads_everything:
+        return True
+    # The counts of single mailboxes need an index of their own, which is built only on request.
+    return request.thread_counts and delegate.reads_anything
 
 
 def _get_mailbox(

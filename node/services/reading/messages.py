@@ -164,7 +164,7 @@ def _add_messages(
 def _parse_selector(request: pb.BatchGetMessagesRequest) -> list[tuple[int, int]]:
     """Validate the selector of a request, and return its UID ranges if it has any."""
     selector = request.messages.WhichOneof("selector")
-    if selector is None:
+    if selector not in ("ids", "uid_set"):
         raise validate.bad_field_error("messages", "either ids or uid_set must be set")
     if selector != "ids":
         return validate.parse_uid_set(request.messages.uid_set, "messages.uid_set")

@@ -10,10 +10,11 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.common.interfaces import View
-from mailraft.node.mailstore.queries import queries, thread_ids
+from mailraft.node.mailstore.queries import queries
 from mailraft.node.mailstore.queries.search import check_sort
 from mailraft.node.mailstore.queries.threads import ThreadReader
 from mailraft.node.query_index import list_changes, threads
+from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps
 from mailraft.node.query_index.table import Rows, find_sender
@@ -23,8 +24,9 @@ from mailraft.node.services.base import HandlerCall, ResponseBudget
 from mailraft.node.services.reading import search, snippets
 from mailraft.node.services.reading.query_runner import QueryRunner, QueryTurn
 from mailraft.node.services.reading.search_box import SearchExpander
+from mailraft.node.services.rights import states
 from mailraft.node.services.time_slicing import ReadScheduler
-from mailraft.node.services.watching.changes import with_min_state
+from mailraft.node.services.watching.changes import open_visible_changes, with_min_state
 from mailraft.v1 import common_pb2, message_pb2
 from mailraft.v1 import query_pb2 as pb
 from mailraft.wire import errors, limits, tokens
@@ -66,6 +68,7 @@ class QueryHandler:
             )
         min_state = with_min_state(request.read_options, since).min_state
         snapshot = await self._read_account(request, call, min_state)
+        states.check_same_rights(request.since_state, snapshot.delegate, call)
         expander = SearchExpander(request.account_id, snapshot, call)
         request = expander.expand(request)
         expander.check_unchanged_since(since.modseq)
@@ -136,9 +139,7 @@ def _read_page(
     if request.anchor:
         anchor = request.anchor
         for thread in parse_numbers(tokens.parse_thread_id, [anchor]):
-            anchor = tokens.format_thread_id(
-                thread_ids.resolve(turn.view, turn.account.prefix, thread)
-            )
+            anchor = tokens.format_thread_id(turn.index.follow_merges(turn.account, thread)[-1])
         found = yield from turn.index.compute(partial(_locate_anchor, results, anchor))
         if not len(found):
             raise errors.MessageNotFoundError(
@@ -182,10 +183,15 @@ def _read_changes(
             "another mailbox may have had this role at that state; call QueryMessages instead"
         )
     turn.view.pin()
+    visible = open_visible_changes(turn.snapshot, turn.account_id)
     changed = yield from list_changes.read_changed_messages(
-        turn.account, since, results.definition.mailbox, turn.should_pause
+        turn.account, since, results, visible, turn.should_pause
     )
-    removed, added = yield from turn.index.compute(partial(list_changes.compare, results, changed))
+    if isinstance(turn.index, PartialIndex):
+        compare = partial(list_changes.compare_partial, turn.index, results, changed)
+    else:
+        compare = partial(list_changes.compare, results, changed)
+    removed, added = yield from turn.index.compute(compare)
     changes_max = validate.resolve_page_size(request.max_changes, CHANGES_MAX, CHANGES_MAX)
     if len(removed) + len(added) <= changes_max:
         response = pb.ListQueryChangesResponse(
@@ -215,7 +221,14 @@ def _add_rows(
     table, rows = results.table, results.order[positions]
     totals: dict[int, threads.ThreadTotals] = {}
     if results.definition.collapse and len(rows):
-        summarize = partial(threads.summarize, table, table["thread"][rows], results.matches)
+        summarize = partial(
+            threads.summarize,
+            table,
+            table["thread"][rows],
+            results.matches,
+            results.definition.mailbox,
+            threads.find_trash(turn.account),
+        )
         totals = yield from turn.index.compute(summarize)
     converter = convert.MessageConverter(turn.view, turn.account_id, request.view or convert.FULL)
     budget = ResponseBudget()

@@ -28,6 +28,7 @@ from mailraft.node.mailstore.splits import ownership
 from mailraft.node.query_index import threads
 from mailraft.node.query_index.account_index import AccountIndex
 from mailraft.node.query_index.cache import QueryCache
+from mailraft.node.query_index.partial_index import PartialIndex
 from mailraft.node.query_index.result_list import ListDefinition, ResultList
 from mailraft.node.query_index.steps import Steps, wait_for
 from mailraft.node.query_index.table import Rows
@@ -74,6 +75,8 @@ class QueryTurn:
         else:
             records, _ = queries.get_messages(self.view, self.account_id, numbers)
         assert len(records) == len(numbers), "the query index lists a missing message"
+        if isinstance(self.index, PartialIndex):
+            self.index.restrict(records)
         return records
 
 
@@ -122,7 +125,7 @@ class QueryRunner:
 
         prefix, messages = account_key_prefix(account_id), snapshot.account.used_messages
         try:
-            with self.cache.use(prefix, messages, definition) as index:
+            with self.cache.use(prefix, messages, definition, _list_readable(snapshot)) as index:
                 async with asyncio.timeout(call.deadline_s - call.node.now_s()):
                     while True:
                         async with self.cache.lock(index):
@@ -163,6 +166,8 @@ class QueryRunner:
         snapshot = first._replace(view=view, state=state, served=served, account=account.record)
         if call.authorize_read is not None:  # Rights may have been revoked since the last turn.
             snapshot = snapshot._replace(delegate=call.authorize_read(view))
+            if _list_readable(snapshot) != _list_readable(first):
+                raise errors.OverloadedError("the rights have changed during the call; retry")
         should_pause = self._scheduler.is_slice_expired
         return QueryTurn(account_id, snapshot, view, account, index, should_pause)
 
@@ -219,6 +224,14 @@ def _compile_filter(
         results.definition.named_mailbox, lambda *_: None, keywords.get, verdicts=verdicts
     )
     return compiler.compile(results.filter)
+
+
+def _list_readable(snapshot: AccountReadView) -> frozenset[int] | None:
+    """Return the mailboxes that the caller may read, or None if it may read all of them."""
+    delegate = snapshot.delegate
+    if delegate is None or delegate.reads_everything:
+        return None
+    return delegate.list_readable_mailboxes()
 
 
 def _get_incarnation(record: record_pb2.AccountRecord) -> tuple[int, int]:

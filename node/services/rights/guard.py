@@ -30,7 +30,7 @@ from mailraft.node.services.base import (
     HandlerCall,
     run_concurrently,
 )
-from mailraft.node.services.rights import grantees, read_rules, redaction
+from mailraft.node.services.rights import grantees, read_rules, redaction, states
 from mailraft.v1 import mailbox_pb2
 from mailraft.wire import errors, feature_levels, principals
 from mailraft.wire.server.serialized import SerializedResponse
@@ -150,6 +150,8 @@ class _MethodGuard:
         redaction.redact_messages(response, delegate)
         if not delegate.records:
             response.state = ""  # The state would show a stranger when the account changes.
+        elif self._method.name in states.LISTINGS:
+            response.state = states.bind(response.state, delegate, call)
         return response
 
     async def _download(

@@ -17,6 +17,7 @@ from mailraft.node.mailstore.rights.delegate import (
     Delegate,
     hidden_mailbox_error,
     owner_only_error,
+    rights_missing_error,
 )
 from mailraft.node.services import validate
 from mailraft.v1 import common_pb2, error_pb2, search_pb2
@@ -30,6 +31,11 @@ _MESSAGE_CONDITIONS = frozenset(
         "search",  # It resolves only the names of readable mailboxes.
     }
 )
+# A query is evaluated in an index of the readable mailboxes, where these reveal nothing either.
+_QUERY_CONDITIONS = _MESSAGE_CONDITIONS | {
+    *("in_other_than", "thread_id", "all_in_thread_have_keyword"),
+    *("some_in_thread_have_keyword", "none_in_thread_have_keyword"),
+}
 
 
 class ReadScope(NamedTuple):
@@ -93,13 +99,24 @@ def _check_search(scope: ReadScope, request: Any) -> None:
         _check_whole_account(scope, request)
 
 
-def _check_query(scope: ReadScope, request: Any) -> None:
-    _check_listing(scope, request.query)
-    if request.query.collapse_threads:
-        _check_whole_account(scope, request)
+def _check_query(
+    scope: ReadScope, request: Any, allowed: frozenset[str] = _QUERY_CONDITIONS
+) -> None:
+    if request.query.HasField("mailbox"):
+        scope.require_named(request.query)
+    else:
+        _check_any_mailbox(scope, request)
+    _check_filter(scope, request.query.filter, allowed)
 
 
-def _check_filter(scope: ReadScope, root: search_pb2.MessageFilter) -> None:
+def _check_query_changes(scope: ReadScope, request: Any) -> None:
+    # The MODSEQ of a message also rises with changes that the delegate is not told of.
+    _check_query(scope, request, _QUERY_CONDITIONS - {"modseq_min"})
+
+
+def _check_filter(
+    scope: ReadScope, root: search_pb2.MessageFilter, allowed: frozenset[str] = _MESSAGE_CONDITIONS
+) -> None:
     if root.ByteSize() > filters.FILTER_MAX_BYTES:
         raise validate.bad_field_error("filter", f"exceeds {filters.FILTER_MAX_BYTES} bytes")
     pending = [root]
@@ -112,7 +129,7 @@ def _check_filter(scope: ReadScope, root: search_pb2.MessageFilter) -> None:
                 scope.require_id(condition.in_mailbox_id)
             case "uid_set":
                 scope.require_id(condition.uid_set.mailbox_id)
-            case _ if kind is None or kind in _MESSAGE_CONDITIONS:
+            case _ if kind is None or kind in allowed:
                 pass
             case _:
                 _check_whole_account(scope, root)
@@ -122,8 +139,15 @@ def _check_whole_account(scope: ReadScope, _request: Any) -> None:
     scope.delegate.require(WHOLE_ACCOUNT, rights.READ)
 
 
+def _check_any_mailbox(scope: ReadScope, _request: Any) -> None:
+    if not scope.delegate.reads_anything:
+        raise rights_missing_error('the principal has the right "r" in no mailbox of the account')
+
+
 def _check_changes(scope: ReadScope, request: Any) -> None:
-    _check_whole_account(scope, request)
+    _check_any_mailbox(scope, request)
+    if {common_pb2.OBJECT_TYPE_ACCOUNT, common_pb2.OBJECT_TYPE_THREAD} & set(request.types):
+        _check_whole_account(scope, request)
     if common_pb2.OBJECT_TYPE_DOCUMENT in request.types:
         raise owner_only_error("follow the changes of documents")
 
@@ -146,8 +170,9 @@ RULES: Mapping[str, Callable[[ReadScope, Any], None]] = {
     "ListMailboxChanges": lambda scope, request: scope.require_id(request.mailbox_id),
     "SearchMessages": _check_search,
     "QueryMessages": _check_query,
-    "ListQueryChanges": _check_whole_account,
-    "BatchGetThreads": _check_whole_account,
+    "ListQueryChanges": _check_query_changes,
+    "BatchGetThreads": _check_any_mailbox,
+    "GetDisplayThread": _check_any_mailbox,
     "ListChanges": _check_changes,
     "GetDocuments": lambda scope, request: scope.delegate.require_documents(request.names),
     "ListDocuments": lambda scope, request: scope.delegate.require_documents([request.prefix]),

@@ -16,9 +16,10 @@ _NAMING_FIELDS = frozenset({"id", "parent_id", "name", "role", "etag"})
 
 
 def redact_messages(response: Any, delegate: Delegate) -> None:
-    """Remove the threads and the unreadable memberships from the messages of any response.
+    """Remove the stored threads and the unreadable memberships from any response.
 
-    A thread ID would tell whether a hidden message has a certain Message-ID.
+    A thread ID would tell whether a hidden message has a certain Message-ID. The rows of
+    threads, BatchGetThreads and GetDisplayThread come from a PartialIndex, and need no redaction.
     """
     messages: Iterable[Any] = ()
     match response:
@@ -29,7 +30,9 @@ def redact_messages(response: Any, delegate: Delegate) -> None:
         case search_pb2.SearchMessagesResponse():
             messages, response.examined_messages = response.messages, 0
         case query_pb2.QueryMessagesResponse():
-            messages = [each.message for each in response.rows]
+            messages = [each.message for each in response.rows if not each.HasField("thread")]
+        case query_pb2.ListQueryChangesResponse():
+            messages = [each.message for each in response.added if not each.HasField("thread")]
         case pb.UpdateMembershipsResponse():
             for change in response.changed:
                 _redact_memberships(change.memberships, delegate)

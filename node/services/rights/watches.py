@@ -47,6 +47,13 @@ class WatchFilter:
         self._mailbox_count = count
         readable = {}
         for number, modseq in (changed.mailboxes or {}).items():
+            # A merge of threads logs a mailbox without changing it, and hidden mail can cause one.
+            if not (
+                delegate.reads_everything
+                or modseq > since
+                or self._was_updated(view, number, since)
+            ):
+                continue
             if delegate.has(number, rights.READ):
                 readable[number] = modseq
                 kinds |= {_MAILBOX, _MESSAGE} & possible if modseq > since else {_MAILBOX}

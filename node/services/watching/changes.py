@@ -7,9 +7,12 @@ from typing import Any, TypeAlias
 
 from mailraft.internal.v1 import record_pb2
 from mailraft.node.mailstore import uid_sets
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
 from mailraft.node.mailstore.queries import changes, changes_mailbox
+from mailraft.node.mailstore.rights.visible_changes import VisibleChanges
 from mailraft.node.services import read_levels, validate
 from mailraft.node.services.base import HandlerCall
+from mailraft.node.services.rights import states
 from mailraft.v1 import change_pb2 as pb
 from mailraft.v1 import common_pb2
 from mailraft.wire import rights, tokens
@@ -40,18 +43,21 @@ async def ListChanges(request: pb.ListChangesRequest, call: HandlerCall) -> pb.L
     snapshot = await read_levels.read_account(
         request.account_id, options, call, min_state=with_min_state(options, since).min_state
     )
+    states.check_same_rights(request.since_state, snapshot.delegate, call)
+    visible = open_visible_changes(snapshot, request.account_id)
     page = changes.list_changes(
         snapshot.view,
         request.account_id,
         to_position(since),
         kinds,
         validate.resolve_page_size(request.page_size),
+        None if visible is None else visible.translate,
     )
     formatters = _make_id_formatters(request.account_id)
     response = pb.ListChangesResponse(
         state=snapshot.state,
         served=snapshot.served,
-        new_state=make_state_token(since, page.position),
+        new_state=states.bind(make_state_token(since, page.position), snapshot.delegate, call),
         more=page.more,
     )
     for kind in sorted(page.kinds):
@@ -106,6 +112,16 @@ async def ListMailboxChanges(
             deleted=each.deleted,
         )
     return response
+
+
+def open_visible_changes(
+    snapshot: read_levels.AccountReadView, account_id: str
+) -> VisibleChanges | None:
+    """Return the filter for the changes that a caller may see, or None if it may see all."""
+    delegate = snapshot.delegate
+    if delegate is None or delegate.reads_everything:
+        return None
+    return VisibleChanges(snapshot.view, account_key_prefix(account_id), delegate)
 
 
 def to_position(since: tokens.StateToken) -> changes.ChangePosition:

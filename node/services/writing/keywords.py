@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import validate
 from mailraft.node.services.base import GroupHandler, HandlerCall
-from mailraft.node.services.writing import mutations, selection
+from mailraft.node.services.reading.query_runner import QueryRunner
+from mailraft.node.services.writing import mutations, selection, thread_selection
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import tokens
 
 _ACTION = "modify_keywords"
 
 
-@GroupHandler
-async def ModifyKeywords(
-    requests: Sequence[pb.ModifyKeywordsRequest], call: HandlerCall
+class KeywordHandler:
+    def __init__(self, runner: QueryRunner) -> None:
+        self.ModifyKeywords = GroupHandler(partial(_modify_keywords, runner))
+
+
+async def _modify_keywords(
+    runner: QueryRunner, requests: Sequence[pb.ModifyKeywordsRequest], call: HandlerCall
 ) -> list[pb.ModifyKeywordsResponse | Exception]:
     """Commit the keyword changes of several requests together, each with its own outcome."""
     outcomes: dict[int, pb.ModifyKeywordsResponse | Exception] = {}
@@ -26,9 +32,12 @@ async def ModifyKeywords(
         await call.step.yield_if_expired()
         try:
             mutations.validate_request(request)
-            selector = selection.parse_selector(request.messages)
+            selector = selection.parse_selector(request.messages, accepts_thread=True)
             action = _build_action(request, selector)
             fingerprint = mutations.fingerprint_action(_ACTION, action, selector.content)
+            if selector.thread is not None:
+                select = thread_selection.select_for_keywords
+                action = await thread_selection.resolve(runner, request, action, select, call)
             writes.append(mutations.prepare_write(request, call, _ACTION, action, fingerprint))
             selectors[index] = selector
         except Exception as error:  # noqa: BLE001 - it is the outcome of this request
@@ -62,6 +71,9 @@ async def _build_response(
         response.not_found_ids.extend(not_found)
     if (remaining := selector.compute_remaining(outcome.resume_uid)) is not None:
         response.remaining.CopyFrom(remaining)
+    if selector.thread is not None:
+        selected = len(outcome.changed) + len(outcome.modified)
+        selector.report_thread(response, selected, outcome.resume_message)
     return response
 
 

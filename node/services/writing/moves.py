@@ -5,7 +5,8 @@ from __future__ import annotations
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.services import convert, validate
 from mailraft.node.services.base import HandlerCall
-from mailraft.node.services.writing import mutations, selection
+from mailraft.node.services.reading.query_runner import QueryRunner
+from mailraft.node.services.writing import mutations, selection, thread_selection
 from mailraft.v1 import message_pb2
 from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import feature_levels, limits, tokens
@@ -44,38 +45,36 @@ async def UpdateMemberships(
     return response
 
 
-async def MoveMessages(
-    request: pb.MoveMessagesRequest, call: HandlerCall
-) -> pb.MoveMessagesResponse:
-    mutations.validate_request(request)
-    selector = selection.parse_selector(request.messages)
-    source = request.source_mailbox_id
-    if selector.uid_set is None and not source:
-        raise validate.bad_field_error(
-            "source_mailbox_id", "is required when messages are selected by id"
+class MoveHandler:
+    def __init__(self, runner: QueryRunner) -> None:
+        self._runner = runner
+
+    async def MoveMessages(
+        self, request: pb.MoveMessagesRequest, call: HandlerCall
+    ) -> pb.MoveMessagesResponse:
+        mutations.validate_request(request)
+        selector = selection.parse_selector(request.messages, accepts_thread=True)
+        requested = _build_move_action(request, selector)
+        action = requested
+        if selector.thread is not None:
+            select = thread_selection.select_for_move
+            action = await thread_selection.resolve(self._runner, request, requested, select, call)
+        result = await mutations.commit_action(
+            request, call, "move_messages", action, selector.content, requested_action=requested
         )
-    if selector.uid_set is not None and source not in {"", selector.uid_set.mailbox_id}:
-        raise validate.bad_field_error(
-            "source_mailbox_id", "must be empty or the mailbox that the UIDs refer to"
+        if result.is_pending:
+            return pb.MoveMessagesResponse(served=result.served)
+        outcome = result.reply.mapped
+        response = pb.MoveMessagesResponse(
+            state=result.state,
+            served=result.served,
+            moved=[await _to_mapping(each, call) for each in outcome.mapped[:]],
+            not_found_ids=selector.list_not_found_ids(outcome.not_found),
+            remaining=selector.compute_remaining(outcome.resume_uid),
         )
-    action = command_pb2.MoveMessages(
-        account_id=request.account_id,
-        messages=selector.selection,
-        source=validate.parse_mailbox_id(source) if source else 0,
-        target=_parse_target(request.target),
-        duplicate=request.duplicate,
-    )
-    result = await mutations.commit_action(request, call, "move_messages", action, selector.content)
-    if result.is_pending:
-        return pb.MoveMessagesResponse(served=result.served)
-    outcome = result.reply.mapped
-    return pb.MoveMessagesResponse(
-        state=result.state,
-        served=result.served,
-        moved=[await _to_mapping(each, call) for each in outcome.mapped[:]],
-        not_found_ids=selector.list_not_found_ids(outcome.not_found),
-        remaining=selector.compute_remaining(outcome.resume_uid),
-    )
+        if selector.thread is not None:
+            selector.report_thread(response, len(outcome.mapped), outcome.resume_message)
+        return response
 
 
 async def CopyMessages(
@@ -109,6 +108,29 @@ async def CopyMessages(
         copied=[await _to_mapping(each, call) for each in outcome.mapped[:]],
         not_found_ids=selector.list_not_found_ids(outcome.not_found),
         remaining=selector.compute_remaining(outcome.resume_uid),
+    )
+
+
+def _build_move_action(
+    request: pb.MoveMessagesRequest, selector: selection.ParsedSelector
+) -> command_pb2.MoveMessages:
+    source = request.source_mailbox_id
+    if request.messages.HasField("ids") and not source:
+        raise validate.bad_field_error(
+            "source_mailbox_id", "is required when messages are selected by id"
+        )
+    if selector.uid_set is not None and source not in {"", selector.uid_set.mailbox_id}:
+        raise validate.bad_field_error(
+            "source_mailbox_id", "must be empty or the mailbox that the UIDs refer to"
+        )
+    if selector.thread is not None and request.duplicate:
+        raise validate.bad_field_error("duplicate", "cannot be combined with a thread")
+    return command_pb2.MoveMessages(
+        account_id=request.account_id,
+        messages=selector.selection,
+        source=validate.parse_mailbox_id(source) if source else 0,
+        target=_parse_target(request.target),
+        duplicate=request.duplicate,
     )
 
 

@@ -379,7 +379,7 @@ def _admit(replica: Replica, commands: Sequence[command_pb2.Command], call: Hand
 def _needs_reply(replica: Replica, command: command_pb2.Command, call: HandlerCall) -> bool:
     """Return whether the command must be served at QUORUM although ACCEPTED was requested."""
     return (
-        _selects_by_uid(command)
+        _may_leave_remainder(command)
         or bool(command.grantee_ids)  # A denial must reach the caller.
         or command.HasField("set_rights")  # A revocation must not be lost.
         or incarnations.needs_replacement_id(replica.view, command)
@@ -402,14 +402,16 @@ def _may_follow_split(replica: Replica, command: command_pb2.Command) -> bool:
     return any(compute_slot(each) >= end for each in affected_accounts(command))
 
 
-def _selects_by_uid(command: command_pb2.Command) -> bool:
-    """Return whether the command selects messages by UID.
+def _may_leave_remainder(command: command_pb2.Command) -> bool:
+    """Return whether the command selects messages by UID or by thread.
 
     Such a selection can exceed the limit of one command, so the client needs the reply to learn
-    which UIDs remain.
+    which messages remain.
     """
     selected = getattr(getattr(command, command.WhichOneof("action") or ""), "messages", None)
-    return isinstance(selected, command_pb2.Selection) and selected.HasField("uids")
+    if not isinstance(selected, command_pb2.Selection):
+        return False
+    return selected.HasField("uids") or selected.is_thread
 
 
 def unwrap_reply(committed: CommitResult) -> command_pb2.Reply:

@@ -1,7 +1,7 @@
 """Converts the message selector of a request, and reports the part that was not processed.
 
 One command changes at most 1,000 messages. A selector by id cannot exceed that limit. A selector by
-UID can, and the response then lists the remaining UIDs.
+UID or by thread can, and the response then has a selector for the rest.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from typing import NamedTuple
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.mailstore import uid_sets
 from mailraft.node.services import validate
+from mailraft.node.services.reading import thread_members
 from mailraft.v1 import common_pb2
+from mailraft.v1 import message_service_pb2 as pb
 from mailraft.wire import limits, tokens
 
 # The maximum number of UID ranges in one command. Further ranges are reported as remaining.
@@ -27,6 +29,7 @@ class ParsedSelector(NamedTuple):
     unknown_ids: Sequence[str] = ()  # Malformed ids, which cannot match any message.
     uid_set: common_pb2.UidSet | None = None
     pairs: Sequence[tuple[int, int]] = ()
+    thread: common_pb2.ThreadSelector | None = None
 
     def list_not_found_ids(self, numbers: Iterable[int]) -> list[str]:
         return [*self.unknown_ids, *map(tokens.format_message_id, numbers)]
@@ -52,8 +55,25 @@ class ParsedSelector(NamedTuple):
             ranges=[number for pair in rest for number in pair],
         )
 
+    def report_thread(
+        self,
+        response: pb.ModifyKeywordsResponse | pb.MoveMessagesResponse,
+        selected: int,
+        resume_message: int,
+    ) -> None:
+        """Complete the response to a selection by thread, given the number of selected messages."""
+        assert self.thread is not None
+        del response.not_found_ids[:]  # The caller has not named any message.
+        if resume_message:
+            response.remaining_thread.CopyFrom(self.thread)
+            response.remaining_thread.cursor = tokens.format_message_id(resume_message)
+        elif not selected:
+            response.not_found_ids.append(self.thread.thread_id)
 
-def parse_selector(requested: common_pb2.MessageSelector) -> ParsedSelector:
+
+def parse_selector(
+    requested: common_pb2.MessageSelector, *, accepts_thread: bool = False
+) -> ParsedSelector:
     """Validate the message selector of a request and convert it for a command.
 
     Raises BAD_FIELD, or MAILBOX_NOT_FOUND if the mailbox id of a UID set is malformed.
@@ -71,8 +91,28 @@ def parse_selector(requested: common_pb2.MessageSelector) -> ParsedSelector:
             for pair in pairs[:PAIRS_MAX]:
                 selection.uids.ranges.extend(pair)
             return ParsedSelector(selection, content, (), requested.uid_set, pairs)
+        case "thread" if accepts_thread:
+            _check_thread(requested.thread)
+            selection = command_pb2.Selection(is_thread=True)
+            return ParsedSelector(selection, content, thread=requested.thread)
+        case "thread":
+            raise validate.bad_field_error(
+                "messages.thread", "is accepted only by ModifyKeywords and MoveMessages"
+            )
         case _:
             raise validate.bad_field_error("messages", "either ids or uid_set must be set")
+
+
+def _check_thread(selector: common_pb2.ThreadSelector) -> None:
+    thread_members.check_selection(selector.thread_id, selector.trash, "messages.thread.")
+    if not selector.cursor:
+        return
+    try:
+        tokens.parse_message_id(selector.cursor)
+    except ValueError:
+        raise validate.bad_field_error(
+            "messages.thread.cursor", "must be empty or come from remaining_thread"
+        ) from None
 
 
 def parse_message_ids(requested: common_pb2.MessageIds, field: str) -> tuple[list[int], list[str]]:

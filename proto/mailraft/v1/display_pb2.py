@@ -25,11 +25,12 @@ _sym_db = _symbol_database.Default()
 from mailraft.v1 import blob_pb2 as mailraft_dot_v1_dot_blob__pb2
 from mailraft.v1 import common_pb2 as mailraft_dot_v1_dot_common__pb2
 from mailraft.v1 import compose_pb2 as mailraft_dot_v1_dot_compose__pb2
+from mailraft.v1 import error_pb2 as mailraft_dot_v1_dot_error__pb2
 from mailraft.v1 import message_pb2 as mailraft_dot_v1_dot_message__pb2
 from mailraft.v1 import options_pb2 as mailraft_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/display.proto\x12\x0bmailraft.v1\x1a\x16mailraft/v1/blob.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/compose.proto\x1a\x19mailraft/v1/message.proto\x1a\x19mailraft/v1/options.proto\"\xc7\x01\n\x18GetDisplayMessageRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmessage_id\x18\x03 \x01(\t\x12\x16\n\x0emax_text_bytes\x18\x04 \x01(\r\x12\x14\n\x0cheader_names\x18\x05 \x03(\t\x12\x14\n\x0c\x63onvert_html\x18\x06 \x01(\x08\x12\x0f\n\x07part_id\x18\x07 \x01(\t\"\xef\x02\n\x19GetDisplayMessageResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07message\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Message\x12+\n\ttext_body\x18\x04 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12+\n\thtml_body\x18\x05 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12-\n\x0b\x61ttachments\x18\x06 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12\x11\n\ttruncated\x18\x07 \x01(\x08\x12)\n\x07headers\x18\x08 \x03(\x0b\x32\x18.mailraft.v1.HeaderField\x12\x30\n\x11\x61ttached_envelope\x18\t \x01(\x0b\x32\x15.mailraft.v1.Envelope\"\xf3\x01\n\x0b\x44isplayPart\x12\x0f\n\x07part_id\x18\x01 \x01(\t\x12\x12\n\nmedia_type\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07\x63harset\x18\x05 \x01(\t\x12\x13\n\x0b\x64isposition\x18\x06 \x01(\t\x12\x12\n\ncontent_id\x18\x07 \x01(\t\x12\x11\n\tlanguages\x18\x08 \x03(\t\x12\x10\n\x08location\x18\t \x01(\t\x12\x0c\n\x04text\x18\n \x01(\t\x12\x16\n\x0etext_truncated\x18\x0b \x01(\x08\x12\x18\n\x10\x65ncoding_problem\x18\x0c \x01(\x08\"\x94\x01\n\x13\x44ownloadPartRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmessage_id\x18\x03 \x01(\t\x12\x0f\n\x07part_id\x18\x04 \x01(\t\x12\x14\n\x0coffset_bytes\x18\x05 \x01(\x04\"z\n\x14\x44ownloadPartResponse\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32\x1f.mailraft.v1.DownloadPartHeaderH\x00\x12\'\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x16.mailraft.v1.BlobChunkH\x00\x42\x06\n\x04part\"\x81\x01\n\x12\x44ownloadPartHeader\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12&\n\x04part\x18\x03 \x01(\x0b\x32\x18.mailraft.v1.DisplayPart\x12\x0f\n\x07\x62lob_id\x18\x04 \x01(\t2\xf7\x01\n\x0e\x44isplayService\x12x\n\x11GetDisplayMessage\x12%.mailraft.v1.GetDisplayMessageRequest\x1a&.mailraft.v1.GetDisplayMessageResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x04\x02\x03\x04\x05\x18\x01 \x01:\x01\x02\x12k\n\x0c\x44ownloadPart\x12 .mailraft.v1.DownloadPartRequest\x1a!.mailraft.v1.DownloadPartResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x04\x02\x03\x04\x05\x18\x01 \x01:\x01\x02\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19mailraft/v1/display.proto\x12\x0bmailraft.v1\x1a\x16mailraft/v1/blob.proto\x1a\x18mailraft/v1/common.proto\x1a\x19mailraft/v1/compose.proto\x1a\x17mailraft/v1/error.proto\x1a\x19mailraft/v1/message.proto\x1a\x19mailraft/v1/options.proto\"\xc7\x01\n\x18GetDisplayMessageRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmessage_id\x18\x03 \x01(\t\x12\x16\n\x0emax_text_bytes\x18\x04 \x01(\r\x12\x14\n\x0cheader_names\x18\x05 \x03(\t\x12\x14\n\x0c\x63onvert_html\x18\x06 \x01(\x08\x12\x0f\n\x07part_id\x18\x07 \x01(\t\"\xef\x02\n\x19GetDisplayMessageResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12%\n\x07message\x18\x03 \x01(\x0b\x32\x14.mailraft.v1.Message\x12+\n\ttext_body\x18\x04 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12+\n\thtml_body\x18\x05 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12-\n\x0b\x61ttachments\x18\x06 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12\x11\n\ttruncated\x18\x07 \x01(\x08\x12)\n\x07headers\x18\x08 \x03(\x0b\x32\x18.mailraft.v1.HeaderField\x12\x30\n\x11\x61ttached_envelope\x18\t \x01(\x0b\x32\x15.mailraft.v1.Envelope\"\x9a\x02\n\x17GetDisplayThreadRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x11\n\tthread_id\x18\x03 \x01(\t\x12\'\n\x05trash\x18\x04 \x01(\x0e\x32\x18.mailraft.v1.TrashFilter\x12\x14\n\x0cnewest_first\x18\x05 \x01(\x08\x12\x11\n\tpage_size\x18\x06 \x01(\r\x12\x12\n\npage_token\x18\x07 \x01(\t\x12\x16\n\x0emax_text_bytes\x18\x08 \x01(\r\x12\x14\n\x0cheader_names\x18\t \x03(\t\x12\x14\n\x0c\x63onvert_html\x18\n \x01(\x08\"\xda\x01\n\x18GetDisplayThreadResponse\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12\x11\n\tthread_id\x18\x03 \x01(\t\x12,\n\x08messages\x18\x04 \x03(\x0b\x32\x1a.mailraft.v1.ThreadMessage\x12\x17\n\x0fnext_page_token\x18\x05 \x01(\t\x12\x16\n\x0etotal_messages\x18\x06 \x01(\r\x12\x18\n\x10omitted_messages\x18\x07 \x01(\r\"\xbc\x02\n\rThreadMessage\x12%\n\x07message\x18\x01 \x01(\x0b\x32\x14.mailraft.v1.Message\x12+\n\ttext_body\x18\x02 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12+\n\thtml_body\x18\x03 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12-\n\x0b\x61ttachments\x18\x04 \x03(\x0b\x32\x18.mailraft.v1.DisplayPart\x12\x11\n\ttruncated\x18\x05 \x01(\x08\x12)\n\x07headers\x18\x06 \x03(\x0b\x32\x18.mailraft.v1.HeaderField\x12\r\n\x05\x65rror\x18\x07 \x01(\t\x12.\n\x0c\x65rror_reason\x18\x08 \x01(\x0e\x32\x18.mailraft.v1.ErrorReason\"\xf3\x01\n\x0b\x44isplayPart\x12\x0f\n\x07part_id\x18\x01 \x01(\t\x12\x12\n\nmedia_type\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07\x63harset\x18\x05 \x01(\t\x12\x13\n\x0b\x64isposition\x18\x06 \x01(\t\x12\x12\n\ncontent_id\x18\x07 \x01(\t\x12\x11\n\tlanguages\x18\x08 \x03(\t\x12\x10\n\x08location\x18\t \x01(\t\x12\x0c\n\x04text\x18\n \x01(\t\x12\x16\n\x0etext_truncated\x18\x0b \x01(\x08\x12\x18\n\x10\x65ncoding_problem\x18\x0c \x01(\x08\"\x94\x01\n\x13\x44ownloadPartRequest\x12\x12\n\naccount_id\x18\x01 \x01(\t\x12.\n\x0cread_options\x18\x02 \x01(\x0b\x32\x18.mailraft.v1.ReadOptions\x12\x12\n\nmessage_id\x18\x03 \x01(\t\x12\x0f\n\x07part_id\x18\x04 \x01(\t\x12\x14\n\x0coffset_bytes\x18\x05 \x01(\x04\"z\n\x14\x44ownloadPartResponse\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32\x1f.mailraft.v1.DownloadPartHeaderH\x00\x12\'\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x16.mailraft.v1.BlobChunkH\x00\x42\x06\n\x04part\"\x81\x01\n\x12\x44ownloadPartHeader\x12\r\n\x05state\x18\x01 \x01(\t\x12#\n\x06served\x18\x02 \x01(\x0b\x32\x13.mailraft.v1.Served\x12&\n\x04part\x18\x03 \x01(\x0b\x32\x18.mailraft.v1.DisplayPart\x12\x0f\n\x07\x62lob_id\x18\x04 \x01(\t2\xee\x02\n\x0e\x44isplayService\x12x\n\x11GetDisplayMessage\x12%.mailraft.v1.GetDisplayMessageRequest\x1a&.mailraft.v1.GetDisplayMessageResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x04\x02\x03\x04\x05\x18\x01 \x01:\x01\x02\x12u\n\x10GetDisplayThread\x12$.mailraft.v1.GetDisplayThreadRequest\x1a%.mailraft.v1.GetDisplayThreadResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x04\x02\x03\x04\x05\x18\x01 \x01:\x01\x02\x12k\n\x0c\x44ownloadPart\x12 .mailraft.v1.DownloadPartRequest\x1a!.mailraft.v1.DownloadPartResponse\"\x14\xaa\xaa\xd2\x1b\x0f\x08\x01\x12\x04\x02\x03\x04\x05\x18\x01 \x01:\x01\x02\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,20 +39,28 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_DISPLAYSERVICE'].methods_by_name['GetDisplayMessage']._loaded_options = None
   _globals['_DISPLAYSERVICE'].methods_by_name['GetDisplayMessage']._serialized_options = b'\252\252\322\033\017\010\001\022\004\002\003\004\005\030\001 \001:\001\002'
+  _globals['_DISPLAYSERVICE'].methods_by_name['GetDisplayThread']._loaded_options = None
+  _globals['_DISPLAYSERVICE'].methods_by_name['GetDisplayThread']._serialized_options = b'\252\252\322\033\017\010\001\022\004\002\003\004\005\030\001 \001:\001\002'
   _globals['_DISPLAYSERVICE'].methods_by_name['DownloadPart']._loaded_options = None
   _globals['_DISPLAYSERVICE'].methods_by_name['DownloadPart']._serialized_options = b'\252\252\322\033\017\010\001\022\004\002\003\004\005\030\001 \001:\001\002'
-  _globals['_GETDISPLAYMESSAGEREQUEST']._serialized_start=174
-  _globals['_GETDISPLAYMESSAGEREQUEST']._serialized_end=373
-  _globals['_GETDISPLAYMESSAGERESPONSE']._serialized_start=376
-  _globals['_GETDISPLAYMESSAGERESPONSE']._serialized_end=743
-  _globals['_DISPLAYPART']._serialized_start=746
-  _globals['_DISPLAYPART']._serialized_end=989
-  _globals['_DOWNLOADPARTREQUEST']._serialized_start=992
-  _globals['_DOWNLOADPARTREQUEST']._serialized_end=1140
-  _globals['_DOWNLOADPARTRESPONSE']._serialized_start=1142
-  _globals['_DOWNLOADPARTRESPONSE']._serialized_end=1264
-  _globals['_DOWNLOADPARTHEADER']._serialized_start=1267
-  _globals['_DOWNLOADPARTHEADER']._serialized_end=1396
-  _globals['_DISPLAYSERVICE']._serialized_start=1399
-  _globals['_DISPLAYSERVICE']._serialized_end=1646
+  _globals['_GETDISPLAYMESSAGEREQUEST']._serialized_start=199
+  _globals['_GETDISPLAYMESSAGEREQUEST']._serialized_end=398
+  _globals['_GETDISPLAYMESSAGERESPONSE']._serialized_start=401
+  _globals['_GETDISPLAYMESSAGERESPONSE']._serialized_end=768
+  _globals['_GETDISPLAYTHREADREQUEST']._serialized_start=771
+  _globals['_GETDISPLAYTHREADREQUEST']._serialized_end=1053
+  _globals['_GETDISPLAYTHREADRESPONSE']._serialized_start=1056
+  _globals['_GETDISPLAYTHREADRESPONSE']._serialized_end=1274
+  _globals['_THREADMESSAGE']._serialized_start=1277
+  _globals['_THREADMESSAGE']._serialized_end=1593
+  _globals['_DISPLAYPART']._serialized_start=1596
+  _globals['_DISPLAYPART']._serialized_end=1839
+  _globals['_DOWNLOADPARTREQUEST']._serialized_start=1842
+  _globals['_DOWNLOADPARTREQUEST']._serialized_end=1990
+  _globals['_DOWNLOADPARTRESPONSE']._serialized_start=1992
+  _globals['_DOWNLOADPARTRESPONSE']._serialized_end=2114
+  _globals['_DOWNLOADPARTHEADER']._serialized_start=2117
+  _globals['_DOWNLOADPARTHEADER']._serialized_end=2246
+  _globals['_DISPLAYSERVICE']._serialized_start=2249
+  _globals['_DISPLAYSERVICE']._serialized_end=2615
 # @@protoc_insertion_point(module_scope)

@@ -14,6 +14,7 @@ from google.protobuf.internal import containers as _containers
 from mailraft.v1 import blob_pb2 as _blob_pb2
 from mailraft.v1 import common_pb2 as _common_pb2
 from mailraft.v1 import compose_pb2 as _compose_pb2
+from mailraft.v1 import error_pb2 as _error_pb2
 from mailraft.v1 import message_pb2 as _message_pb2
 import builtins as _builtins
 import sys
@@ -149,6 +150,157 @@ class GetDisplayMessageResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetDisplayMessageResponse: _TypeAlias = GetDisplayMessageResponse  # noqa: Y015
+
+@_typing.final
+class GetDisplayThreadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_ID_FIELD_NUMBER: _builtins.int
+    READ_OPTIONS_FIELD_NUMBER: _builtins.int
+    THREAD_ID_FIELD_NUMBER: _builtins.int
+    TRASH_FIELD_NUMBER: _builtins.int
+    NEWEST_FIRST_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    MAX_TEXT_BYTES_FIELD_NUMBER: _builtins.int
+    HEADER_NAMES_FIELD_NUMBER: _builtins.int
+    CONVERT_HTML_FIELD_NUMBER: _builtins.int
+    account_id: _builtins.str
+    thread_id: _builtins.str
+    """The ID of a thread that was merged opens the thread that it joined."""
+    trash: _common_pb2.TrashFilter.ValueType
+    newest_first: _builtins.bool
+    """By default, the oldest message is first."""
+    page_size: _builtins.int
+    """The maximum number of messages: 50 by default, and at most 100. A page ends early if it would
+    exceed 4 MiB, or when half of the deadline has passed.
+    """
+    page_token: _builtins.str
+    max_text_bytes: _builtins.int
+    """These apply to each message, as in GetDisplayMessageRequest."""
+    convert_html: _builtins.bool
+    @_builtins.property
+    def read_options(self) -> _common_pb2.ReadOptions: ...
+    @_builtins.property
+    def header_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        account_id: _builtins.str = ...,
+        read_options: _common_pb2.ReadOptions | None = ...,
+        thread_id: _builtins.str = ...,
+        trash: _common_pb2.TrashFilter.ValueType = ...,
+        newest_first: _builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        max_text_bytes: _builtins.int = ...,
+        header_names: _abc.Iterable[_builtins.str] | None = ...,
+        convert_html: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_id", b"account_id", "convert_html", b"convert_html", "header_names", b"header_names", "max_text_bytes", b"max_text_bytes", "newest_first", b"newest_first", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "thread_id", b"thread_id", "trash", b"trash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDisplayThreadRequest: _TypeAlias = GetDisplayThreadRequest  # noqa: Y015
+
+@_typing.final
+class GetDisplayThreadResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    SERVED_FIELD_NUMBER: _builtins.int
+    THREAD_ID_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    TOTAL_MESSAGES_FIELD_NUMBER: _builtins.int
+    OMITTED_MESSAGES_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    thread_id: _builtins.str
+    """The current ID, which differs from the requested one if that thread was merged."""
+    next_page_token: _builtins.str
+    """Empty in the last page."""
+    total_messages: _builtins.int
+    """The number of messages in all pages together, and the number that `trash` leaves out."""
+    omitted_messages: _builtins.int
+    @_builtins.property
+    def served(self) -> _common_pb2.Served: ...
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___ThreadMessage]: ...
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        served: _common_pb2.Served | None = ...,
+        thread_id: _builtins.str = ...,
+        messages: _abc.Iterable[Global___ThreadMessage] | None = ...,
+        next_page_token: _builtins.str = ...,
+        total_messages: _builtins.int = ...,
+        omitted_messages: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["served", b"served"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "next_page_token", b"next_page_token", "omitted_messages", b"omitted_messages", "served", b"served", "state", b"state", "thread_id", b"thread_id", "total_messages", b"total_messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetDisplayThreadResponse: _TypeAlias = GetDisplayThreadResponse  # noqa: Y015
+
+@_typing.final
+class ThreadMessage(_message.Message):
+    """One message of a thread, ready to display."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    TEXT_BODY_FIELD_NUMBER: _builtins.int
+    HTML_BODY_FIELD_NUMBER: _builtins.int
+    ATTACHMENTS_FIELD_NUMBER: _builtins.int
+    TRUNCATED_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ERROR_REASON_FIELD_NUMBER: _builtins.int
+    truncated: _builtins.bool
+    error: _builtins.str
+    """If not empty, this says why the body is missing. Call GetDisplayMessage for the message, which
+    waits longer and also tries the other replicas.
+    """
+    error_reason: _error_pb2.ErrorReason.ValueType
+    """The reason of that error if it has one, such as COLD_STORAGE_UNAVAILABLE or BLOB_CORRUPT."""
+    @_builtins.property
+    def message(self) -> _message_pb2.Message:
+        """The message in the view FULL. It is set even if the body cannot be read."""
+
+    @_builtins.property
+    def text_body(self) -> _containers.RepeatedCompositeFieldContainer[Global___DisplayPart]:
+        """See GetDisplayMessageResponse."""
+
+    @_builtins.property
+    def html_body(self) -> _containers.RepeatedCompositeFieldContainer[Global___DisplayPart]: ...
+    @_builtins.property
+    def attachments(self) -> _containers.RepeatedCompositeFieldContainer[Global___DisplayPart]: ...
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[_compose_pb2.HeaderField]: ...
+    def __init__(
+        self,
+        *,
+        message: _message_pb2.Message | None = ...,
+        text_body: _abc.Iterable[Global___DisplayPart] | None = ...,
+        html_body: _abc.Iterable[Global___DisplayPart] | None = ...,
+        attachments: _abc.Iterable[Global___DisplayPart] | None = ...,
+        truncated: _builtins.bool = ...,
+        headers: _abc.Iterable[_compose_pb2.HeaderField] | None = ...,
+        error: _builtins.str = ...,
+        error_reason: _error_pb2.ErrorReason.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attachments", b"attachments", "error", b"error", "error_reason", b"error_reason", "headers", b"headers", "html_body", b"html_body", "message", b"message", "text_body", b"text_body", "truncated", b"truncated"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadMessage: _TypeAlias = ThreadMessage  # noqa: Y015
 
 @_typing.final
 class DisplayPart(_message.Message):

@@ -39,6 +39,11 @@ class DisplayServiceStub:
                 request_serializer=mailraft_dot_v1_dot_display__pb2.GetDisplayMessageRequest.SerializeToString,
                 response_deserializer=mailraft_dot_v1_dot_display__pb2.GetDisplayMessageResponse.FromString,
                 _registered_method=True)
+        self.GetDisplayThread = channel.unary_unary(
+                '/mailraft.v1.DisplayService/GetDisplayThread',
+                request_serializer=mailraft_dot_v1_dot_display__pb2.GetDisplayThreadRequest.SerializeToString,
+                response_deserializer=mailraft_dot_v1_dot_display__pb2.GetDisplayThreadResponse.FromString,
+                _registered_method=True)
         self.DownloadPart = channel.unary_stream(
                 '/mailraft.v1.DisplayService/DownloadPart',
                 request_serializer=mailraft_dot_v1_dot_display__pb2.DownloadPartRequest.SerializeToString,
@@ -53,6 +58,17 @@ class DisplayServiceServicer:
         """Returns a message with its text and HTML in UTF-8, and the list of its attachments (RFC 8621
         section 4.1.4). The response is smaller than 4 MiB for a message of any size. The call does not
         set $seen. Errors: MESSAGE_NOT_FOUND, BLOB_CORRUPT, COLD_STORAGE_UNAVAILABLE.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetDisplayThread(self, request, context):
+        """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
+        mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
+        each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
+        before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
+        BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -74,6 +90,11 @@ def add_DisplayServiceServicer_to_server(servicer, server):
                     servicer.GetDisplayMessage,
                     request_deserializer=mailraft_dot_v1_dot_display__pb2.GetDisplayMessageRequest.FromString,
                     response_serializer=mailraft_dot_v1_dot_display__pb2.GetDisplayMessageResponse.SerializeToString,
+            ),
+            'GetDisplayThread': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDisplayThread,
+                    request_deserializer=mailraft_dot_v1_dot_display__pb2.GetDisplayThreadRequest.FromString,
+                    response_serializer=mailraft_dot_v1_dot_display__pb2.GetDisplayThreadResponse.SerializeToString,
             ),
             'DownloadPart': grpc.unary_stream_rpc_method_handler(
                     servicer.DownloadPart,
@@ -108,6 +129,33 @@ class DisplayService:
             '/mailraft.v1.DisplayService/GetDisplayMessage',
             mailraft_dot_v1_dot_display__pb2.GetDisplayMessageRequest.SerializeToString,
             mailraft_dot_v1_dot_display__pb2.GetDisplayMessageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDisplayThread(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/mailraft.v1.DisplayService/GetDisplayThread',
+            mailraft_dot_v1_dot_display__pb2.GetDisplayThreadRequest.SerializeToString,
+            mailraft_dot_v1_dot_display__pb2.GetDisplayThreadResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -40,6 +40,13 @@ class DisplayServiceStub:
     section 4.1.4). The response is smaller than 4 MiB for a message of any size. The call does not
     set $seen. Errors: MESSAGE_NOT_FOUND, BLOB_CORRUPT, COLD_STORAGE_UNAVAILABLE.
     """
+    GetDisplayThread: _grpc.UnaryUnaryMultiCallable[_display_pb2.GetDisplayThreadRequest, _display_pb2.GetDisplayThreadResponse]
+    """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
+    mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
+    each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
+    before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
+    BAD_PAGE_TOKEN.
+    """
     DownloadPart: _grpc.UnaryStreamMultiCallable[_display_pb2.DownloadPartRequest, _display_pb2.DownloadPartResponse]
     """Streams one part of a message without its transfer encoding, which is the file that the sender
     attached. Text stays in its own charset. Errors: MESSAGE_NOT_FOUND, BLOB_NOT_FOUND if the
@@ -53,6 +60,13 @@ class DisplayServiceAsyncStub(DisplayServiceStub):
     """Returns a message with its text and HTML in UTF-8, and the list of its attachments (RFC 8621
     section 4.1.4). The response is smaller than 4 MiB for a message of any size. The call does not
     set $seen. Errors: MESSAGE_NOT_FOUND, BLOB_CORRUPT, COLD_STORAGE_UNAVAILABLE.
+    """
+    GetDisplayThread: _aio.UnaryUnaryMultiCallable[_display_pb2.GetDisplayThreadRequest, _display_pb2.GetDisplayThreadResponse]  # type: ignore[assignment]
+    """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
+    mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
+    each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
+    before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
+    BAD_PAGE_TOKEN.
     """
     DownloadPart: _aio.UnaryStreamMultiCallable[_display_pb2.DownloadPartRequest, _display_pb2.DownloadPartResponse]  # type: ignore[assignment]
     """Streams one part of a message without its transfer encoding, which is the file that the sender
@@ -70,6 +84,19 @@ class DisplayServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns a message with its text and HTML in UTF-8, and the list of its attachments (RFC 8621
         section 4.1.4). The response is smaller than 4 MiB for a message of any size. The call does not
         set $seen. Errors: MESSAGE_NOT_FOUND, BLOB_CORRUPT, COLD_STORAGE_UNAVAILABLE.
+        """
+
+    @_abc_1.abstractmethod
+    def GetDisplayThread(
+        self,
+        request: _display_pb2.GetDisplayThreadRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_display_pb2.GetDisplayThreadResponse, _abc.Awaitable[_display_pb2.GetDisplayThreadResponse]]:
+        """Returns the messages of a thread in the order of their internal_time_ms, each with its flags,
+        mailboxes and bodies. A body that cannot be read does not fail the call, so check the `error` of
+        each message. The call does not set $seen; use ModifyKeywords with a ThreadSelector. Servers
+        before 0.7.0 return UNIMPLEMENTED. Errors: MESSAGE_NOT_FOUND if there is no such thread,
+        BAD_PAGE_TOKEN.
         """
 
     @_abc_1.abstractmethod

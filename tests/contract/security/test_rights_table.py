@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Callable
+from copy import copy
 from typing import NamedTuple
 
 import grpc
@@ -39,6 +40,7 @@ class Case(NamedTuple):
     rights: str
     build: Callable  # This returns the fields of the request for a mailbox.
     scope: str = MAILBOX
+    names_mailbox: bool = True  # Otherwise the call covers all mailboxes that the principal sees.
 
 
 def _by_uid(m):
@@ -47,6 +49,10 @@ def _by_uid(m):
 
 def _by_id(m):
     return {"messages": {"ids": {"ids": [m.message]}}}
+
+
+def _by_thread(m):
+    return {"messages": {"thread": {"thread_id": m.thread, "trash": "TRASH_FILTER_INCLUDE"}}}
 
 
 def _into(m):
@@ -79,7 +85,7 @@ CASES = [
     Case("GetMailbox", "", lambda m: {"mailbox_id": m.id}),
     Case("GetMailbox", "", lambda m: {"mailbox_role": m.role, "thread_counts": True}),
     Case("GetMailbox", "", lambda m: {"mailbox_path": {"names": [m.name]}}),
-    Case("ListMailboxes", "l", lambda _: {"page_size": 2}),
+    Case("ListMailboxes", "l", lambda _: {"page_size": 2}, names_mailbox=False),
     Case("CreateMailbox", "k", lambda m: {"mailbox": {"parent_id": m.id, "name": make_name()}}),
     Case("CreateMailbox", "k", lambda _: {"mailbox": {"name": make_name()}}, ACCOUNT),
     Case("CreateMailbox", "", lambda _: {"mailbox": {"name": "sent", "role": 8}}, OWNER),
@@ -97,7 +103,8 @@ CASES = [
     Case("DownloadBlob", "r", lambda m: {"blob_id": m.blob}, ACCOUNT),
     Case("BatchGetMessages", "r", lambda m: {**_by_id(m), "body_page_bytes": 9999}),
     Case("BatchGetMessages", "r", lambda m: {**_by_uid(m), "include_imap_summaries": True}),
-    Case("BatchGetThreads", "r", lambda m: {"thread_ids": [m.thread]}, ACCOUNT),
+    Case("BatchGetThreads", "r", lambda m: {"thread_ids": [m.thread]}),
+    Case("GetDisplayThread", "r", lambda m: {"thread_id": m.thread}),
     Case("ListMessages", "r", lambda m: {"mailbox_role": m.role, "view": 3}),
     Case("ListMessages", "r", lambda m: _search(m.account.shared, uid_set=m.uids)),
     Case("ListUids", "r", lambda m: {"mailbox_id": m.id}),
@@ -114,16 +121,15 @@ CASES = [
     Case("SearchMessages", "r", lambda m: _search(m, some_in_thread_have_keyword="x"), ACCOUNT),
     Case("SearchMessages", "r", lambda m: _search(m, in_other_than={"ids": [m.id]}), ACCOUNT),
     Case("QueryMessages", "r", lambda m: {"query": {"mailbox_id": m.id, "filter": WORD}}),
-    Case("QueryMessages", "r", lambda _: {}, ACCOUNT),
-    Case(
-        "QueryMessages",
-        "r",
-        lambda m: {"query": {"mailbox_id": m.id, "collapse_threads": True}},
-        ACCOUNT,
-    ),
-    Case("ListQueryChanges", "r", lambda m: {"since_state": m.account.state}, ACCOUNT),
-    Case("ListChanges", "r", lambda m: {"since_state": m.account.state}, ACCOUNT),
-    Case("ListChanges", "", lambda m: {"since_state": m.account.state, "types": [5]}, OWNER),
+    Case("QueryMessages", "r", lambda _: {}, names_mailbox=False),
+    Case("QueryMessages", "r", lambda m: {"query": {"mailbox_id": m.id, "collapse_threads": True}}),
+    Case("QueryMessages", "r", lambda m: {"query": _search(m, some_in_thread_have_keyword="x")}),
+    Case("ListQueryChanges", "r", lambda m: {"query": {"mailbox_id": m.id}}),
+    Case("ListQueryChanges", "r", lambda m: {"query": _search(m.account.shared, uid_set=m.uids)}),
+    Case("ListQueryChanges", "r", lambda m: {"query": _search(m, modseq_min=1)}, ACCOUNT),
+    Case("ListChanges", "r", lambda _: {}, names_mailbox=False),
+    Case("ListChanges", "r", lambda _: {"types": ["OBJECT_TYPE_THREAD"]}, ACCOUNT),
+    Case("ListChanges", "", lambda _: {"types": [5]}, OWNER),
     Case(
         "ListMailboxChanges",
         "r",
@@ -139,6 +145,7 @@ CASES = [
     Case("AppendMessages", "", lambda m: {**_append(m), "document_changes": _put("a/b")}, OWNER),
     Case("ModifyKeywords", "rs", lambda m: {**_by_uid(m), "add": ["$Seen"]}),
     Case("ModifyKeywords", "rw", lambda m: {**_by_id(m), "add": ["$flagged"]}),
+    Case("ModifyKeywords", "rs", lambda m: {**_by_thread(m), "add": ["$seen"]}),
     Case("ModifyKeywords", "rt", lambda m: {**_by_uid(m), "deleted": True}),
     Case(
         "UpdateMemberships", "ri", lambda m: {**_by_id(m), "add": [{"role": m.account.target.role}]}
@@ -151,6 +158,12 @@ CASES = [
     Case("UpdateMemberships", "rt", lambda m: {**_by_id(m), "deleted": [{"mailbox_id": m.id}]}),
     Case("MoveMessages", "rtei", lambda m: {**_by_uid(m), **_into(m.account.target)}),
     Case("MoveMessages", "rtei", lambda m: {**_by_uid(m.account.target), **_into(m)}),
+    Case("MoveMessages", "rtei", lambda m: {**_by_thread(m), **_into(m.account.target)}),
+    Case(
+        "MoveMessages",
+        "rtei",
+        lambda m: {**_by_thread(m), **_into(m.account.target), "source_mailbox_id": m.id},
+    ),
     Case("CopyMessages", "ri", lambda m: {**_by_id(m), **_into(m.account.target)}),
     Case("CopyMessages", "ri", lambda m: {**_by_uid(m), **_into(m.account.target), "mode": 2}),
     Case("CopyMessages", "ri", lambda m: {**_by_uid(m.account.target), "target": {"role": m.role}}),
@@ -199,9 +212,21 @@ def node(tmp_path_factory):
         yield client, channel
 
 
+def _build(channel, case, account, principal, mailbox=None):
+    """Return the request of a case, with the thread ID and the state that the principal knows."""
+    mailbox = copy(mailbox or account.shared)
+    if principal.account_id.startswith(MAILBOX):
+        mailbox.thread = mailbox.message.replace("M", "T")
+    request = build_request(case.rpc, account.name, principal, case.build(mailbox))
+    if hasattr(request, "since_state"):
+        listing = build_request("ListMailboxes", account.name, principal, {})
+        _, response = call_stub(channel, "ListMailboxes", listing)
+        request.since_state = getattr(response, "state", "") or account.state
+    return request
+
+
 def _run(channel, case, account, principal, mailbox=None):
-    fields = case.build(mailbox or account.shared)
-    request = build_request(case.rpc, account.name, principal, fields)
+    request = _build(channel, case, account, principal, mailbox)
     reason, response = call_stub(channel, case.rpc, request)
     if getattr(response, "not_found_ids", ()) or (
         (case.rpc, reason) == ("ListMailboxes", "OK") and not response.mailboxes
@@ -255,7 +280,7 @@ def test_a_call_needs_exactly_its_rights(node, case):
     for holder in allowed:
         reason, response = _run(channel, case, account, make_principal("".join(holder)))
         assert reason == "OK", (holder, response)
-        if case.rpc in ("DeleteMailbox", "ExpungeMessages"):
+        if case.rpc in ("DeleteMailbox", "ExpungeMessages", "MoveMessages"):
             account = share(SharedAccountSample(client), allowed)
     assert (
         _run(channel, case, account, make_principal(account.name, account.incarnation))[0] == "OK"
@@ -287,10 +312,12 @@ def test_a_hidden_mailbox_is_like_a_missing_one(node):
     def observe(case):
         principal = make_principal(MAILBOX + LETTERS)
         reason, response = _run(channel, case, account, principal, account.hidden)
-        assert reason in DENIALS or case.rpc == "ListMailboxes", case
+        assert reason in DENIALS or not case.names_mailbox, case
         if hasattr(response, "served"):
             response.ClearField("served")
             response.ClearField("state")
+        if hasattr(response, "new_state"):
+            response.ClearField("new_state")
         assert "secret" not in str(response)
         return case.rpc, response
 
@@ -300,7 +327,7 @@ def test_a_hidden_mailbox_is_like_a_missing_one(node):
 
 
 def test_a_shared_message_reveals_no_other_mailbox(node):
-    """No response names the hidden mailbox or the thread of a message, even from a warm cache."""
+    """No response names the hidden mailbox or the stored thread, even from a warm cache."""
     client, channel = node
     account = share(SharedAccountSample(client), [(MAILBOX, LETTERS)])
     client.update_memberships(account.name, [account.shared.message], add=[account.hidden.id])
@@ -311,7 +338,7 @@ def test_a_shared_message_reveals_no_other_mailbox(node):
         if case.rpc == "ListMessages":
             _run(channel, case, account, owner)
         text = str(_run(channel, case, account, make_principal(MAILBOX + LETTERS))[1])
-        for word in ("secret", f'"{account.hidden.id}"', f'"{account.hidden.thread}"', "_threads"):
+        for word in ("secret", f'"{account.hidden.id}"', f'"{account.hidden.thread}"'):
             assert word not in text, case
 
 
@@ -323,8 +350,7 @@ def test_batches_and_tunnels_enforce_rights(node):
     for case in CASES + refused:
         if case.rpc not in BATCH_FIELDS:
             continue
-        fields = case.build(account.shared)
-        request = build_request(case.rpc, account.name, make_principal(), fields)
+        request = _build(channel, case, account, make_principal())
         expected, _ = call_stub(channel, case.rpc, request)
         batch = batch_pb2.ExecuteRequest(items=[{BATCH_FIELDS[case.rpc]: request}])
         [result] = call_stub(channel, "Execute", batch)[1].results

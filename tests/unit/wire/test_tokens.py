@@ -153,3 +153,12 @@ def test_plain_accounts_are_readable_in_metadata() -> None:
     assert encode_account("50%") == "50%25"
     with pytest.raises(ValueError, match="utf-8"):
         decode_account("%ff")
+
+
+def test_a_delegate_state_keeps_its_place_among_states() -> None:
+    """A node reads the exact state, and a client sorts it after all earlier ones."""
+    state = tokens.StateToken(0, 3, 7)
+    token = tokens.encode_delegate_state(state, 2**32 - 1)
+    assert tokens.decode_delegate_state(token) == (state, 2**32 - 1)
+    assert tokens.decode_delegate_state(tokens.encode_state(state)) == (state, 0)
+    assert tokens.StateToken(0, 3, 6, 10**6) < tokens.decode_state(token) <= state

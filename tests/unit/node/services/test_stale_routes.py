@@ -107,6 +107,7 @@ async def build_requests(mail):
         "ids": {"ids": [result.message_id]},
         "uid_set": {**uids, "ranges": [1, 1]},
         "thread_ids": [(await mail.get_message(MOVED, result.message_id)).thread_id],
+        "thread_id": (await mail.get_message(MOVED, result.message_id)).thread_id,
         "since_state": result.state,
         "target": {"mailbox_id": inbox.id},
         "mailbox": {"name": "Work"},
