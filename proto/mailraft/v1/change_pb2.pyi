@@ -641,7 +641,7 @@ Global___WatchEnd: _TypeAlias = WatchEnd  # noqa: Y015
 @_typing.final
 class WatchShardRequest(_message.Message):
     """Subscribes to all changes in a shard, for use by indexers. The changes to each account arrive in
-    commit order. There is no order between accounts.
+    commit order. There is no order between accounts. FeedService.WatchFeed covers all shards.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -653,7 +653,8 @@ class WatchShardRequest(_message.Message):
     shard: _builtins.int
     cursor: _builtins.str
     """The cursor of the last response. If empty, only future changes are reported. A cursor that is
-    too old fails with STATE_TOO_OLD. Resuming from a cursor scans every account of the shard.
+    too old, or from another or a restored cluster, fails with STATE_TOO_OLD. Resuming from a cursor
+    scans every account of the shard.
     """
     include_documents: _builtins.bool
     """Also reports the changes to documents."""

@@ -288,7 +288,9 @@ class ListQueryChangesRequest(_message.Message):
     INCLUDE_SNIPPETS_FIELD_NUMBER: _builtins.int
     account_id: _builtins.str
     since_state: _builtins.str
-    """The state of an earlier response of QueryMessages or ListQueryChanges, from any replica."""
+    """The state of an earlier response of QueryMessages or ListQueryChanges, from any replica. For a
+    principal whose readable mailboxes have changed since then, the call fails with STATE_TOO_OLD.
+    """
     max_changes: _builtins.int
     """The maximum number of removed IDs and added rows together. The default and the upper limit are
     2,000. More changes, or more than fit in a response, fail with LIMIT_REACHED.

@@ -39,6 +39,7 @@ from mailraft.v1 import (
     cluster_pb2,
     common_pb2,
     delivery_pb2,
+    display_pb2,
     login_pb2,
     mailbox_pb2,
     message_service_pb2,
@@ -183,6 +184,7 @@ async def test_a_waiting_read_does_not_block_the_rest_of_its_batch() -> None:
             message_service_pb2,
             blob_pb2,
             query_pb2,
+            display_pb2,
         )
         for each in module.DESCRIPTOR.services_by_name.values()
     ]
