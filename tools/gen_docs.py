@@ -139,7 +139,9 @@ def render_metrics_page() -> str:
 def render_roles_page() -> str:
     """Return the content of docs/reference/roles.md."""
     text = roles_page.PAGE.format(generated=GENERATED).strip()
-    return f"{text}\n\n{_table(roles_page.HEADERS, roles_page.rows())}\n"
+    roles = _table(roles_page.HEADERS, roles_page.rows())
+    limits = _table(roles_page.LIMITS_HEADERS, roles_page.list_limit_rows())
+    return f"{text}\n\n{roles}\n\n{roles_page.LIMITS}\n{limits}\n"
 
 
 def render_api_page() -> str:

@@ -140,7 +140,8 @@ def _list_read_documents(request: Any) -> Iterable[str]:
             return request.names
         case document_pb2.ListDocumentsRequest(with_content=True):
             return (request.prefix,)
-    return ()
+        case _:
+            return ()
 
 
 def _list_write_permissions(change: document_pb2.DocumentChange) -> tuple[Permission, ...]:

@@ -253,25 +253,25 @@ class SearchString(_message.Message):
     """A search in the syntax of Gmail and notmuch, such as `from:anna has:attachment printer monday`. A
     message must match all terms, in any order. Text is compared as in TextMatch.
 
-      word, "a phrase"                     in From, To, Cc, Bcc, Subject or the body
-      from: to: cc: bcc: subject: body:    in that field; also subject:"a b" and from:(anna OR ben).
-                                           The address `me` stands for the account ID.
-      list: deliveredto: rfc822msgid:      in List-Id, Delivered-To or Message-ID (also id: and mid:)
-      filename:                            has an attachment, and matches as in TEXT_FIELD_WHOLE
-      in: folder:                          a role (inbox, sent, spam), a path (Work/2030) or anywhere
-      is:                                  read, unread, flagged, starred, answered, draft, forwarded,
-                                           important or deleted
-      has:attachment
-      keyword:                             a keyword; tag: and label: also match a mailbox or an is:
-      after: before: on: date:A..B         the day of receipt: 2030-12-24, 2030/12/24, today, 2030-12,
-                                           2030, or a Unix time. after: includes the day, and before:
-                                           excludes it.
-      newer_than: older_than:              3d, 2w, 6m or 1y before the beginning of today
-      larger: smaller:                     bytes, or with a unit of 1,024: 500k, 10M
-      -a, NOT a, a AND b, a OR b, (a b)    `a b OR c` means `a (b OR c)`, and `{a b}` means `a OR b`
+    * `word` and `"a phrase"` are searched in From, To, Cc, Bcc, Subject and the body.
+    * `from:`, `to:`, `cc:`, `bcc:`, `subject:` and `body:` search one field, also with a phrase or a
+      group, as in `from:(anna OR ben)`. The address `me` stands for the account ID.
+    * `list:`, `deliveredto:` and `rfc822msgid:` (or `id:`) search List-Id, Delivered-To and
+      Message-ID.
+    * `in:` and `folder:` take a role (`inbox`, `sent`, `spam`), a path (`Work/2030`) or `anywhere`.
+    * `is:` takes `read`, `unread`, `flagged`, `starred`, `answered`, `draft`, `forwarded`,
+      `important` or `deleted`.
+    * `has:attachment`. `filename:` also requires a match as in TEXT_FIELD_WHOLE.
+    * `keyword:` takes a keyword. `tag:` and `label:` also take a mailbox or a value of `is:`.
+    * `after:`, `before:`, `on:` and `date:A..B` compare the time of receipt with `2030-12-24`,
+      `2030/12/24`, `today`, `2030-12`, `2030` or a Unix time. Only `before:` excludes that period.
+    * `newer_than:` and `older_than:` take `3d`, `2w`, `6m` or `1y` before the beginning of today.
+    * `larger:` and `smaller:` take bytes, or units of 1,024 such as `500k` and `10M`.
+    * `-a`, `NOT a`, `a AND b`, `a OR b` and `(a b)` combine terms. `a b OR c` means `a (b OR c)`,
+      and `{a b}` means `a OR b`.
 
     Any other word with a colon, such as a URL, is text. Unbalanced quotes and parentheses are
-    tolerated. An invalid date, size, is: or has: fails with BAD_FIELD, whose message can be shown to
+    tolerated. An invalid date, size or property fails with BAD_FIELD, whose message can be shown to
     the user. A mailbox that does not exist, or that the principal may not read, matches nothing. The
     Trash and Junk are searched too; exclude them with `-in:trash -in:spam`.
 

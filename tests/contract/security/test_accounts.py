@@ -22,6 +22,8 @@ from mailraft.v1 import account_pb2, batch_pb2, change_pb2, delivery_pb2, error_
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import TABLE, Role
+from mailraft.wire.server.account_scope import CLOSED_TO_PLAIN_PATTERNS, SCOPED_PATHS
+from mailraft.wire.server.permissions import SENDING_PATHS
 from two_ports import ServingPorts, methods, probe_rpc, serve_node_and_router
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180)]
@@ -85,6 +87,9 @@ async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -
     for path, method in methods():
         if Role.SERVICE not in TABLE.get(path, ()) or path in PER_ITEM_PATHS:
             continue
+        is_list = method.input_type.name in CLOSED_TO_PLAIN_PATTERNS
+        if path in SENDING_PATHS or (path in SCOPED_PATHS and not is_list):
+            continue  # test_permissions.py covers these.
         fields = method.input_type.fields_by_name
         if path.startswith(UNRESTRICTED_PREFIXES) and "account_id" not in fields:
             continue
