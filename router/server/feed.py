@@ -35,6 +35,7 @@ _TEMPORARY_ERRORS = (
     errors.UnavailableError,
     errors.OverloadedError,
     errors.DeadlineExceededError,
+    errors.FeatureNotEnabledError,  # The node has yet to learn that the upgrade is finalized.
 )
 
 

@@ -14,6 +14,7 @@ from mailraft.internal.v1 import (
     cold_pb2,
     command_pb2,
     erasure_pb2,
+    feed_pb2,
     meta_pb2,
     raft_pb2,
     record_pb2,
@@ -21,7 +22,7 @@ from mailraft.internal.v1 import (
 
 GOLDEN_DIRECTORY = Path(__file__).parents[1] / "golden"
 # Every message in these files is stored on disk.
-_STORED = (record_pb2, command_pb2, meta_pb2, cold_pb2, erasure_pb2)
+_STORED = (record_pb2, command_pb2, meta_pb2, cold_pb2, erasure_pb2, feed_pb2)
 _ALSO_STORED = (raft_pb2.Configuration, clock_pb2.ClockHistoryRecord)
 _DEPTH_MAX = 4
 

@@ -102,7 +102,6 @@ async def _confirm_current(replica: Replica, call: HandlerCall) -> None:
 
 
 async def _start_feed(replica: Replica, call: HandlerCall) -> None:
-    # The command has no time, so it leaves the shard's clock alone.
-    command = command_pb2.Command()
+    command = command_pb2.Command(time_ms=call.node.stamp_ms())
     command.start_feed.feed_id = secrets.randbits(64)
     await replica.propose(command, deadline_s=call.node.now_s() + CONFIRM_TIMEOUT_S)

@@ -189,6 +189,7 @@ CASES = [
 ]
 # These RPCs refuse every principal, including the owner.
 REFUSING = """
+    WatchFeedRange
     CreateAccount UpdateAccount DeleteAccount ListAccounts DeliverMessages WatchShard
     ListDueDocuments SetPassword DeletePassword ListPasswords ExportPasswords CheckPassword
     DisableAccount EnableAccount GetLoginState RecordLogin SetAlias DeleteAlias GetAlias LookUpName
@@ -255,7 +256,10 @@ def test_every_rpc_has_a_rule():
     for rpc, (_, method) in METHODS.items():
         if rpc not in listed:
             assert not principals.find_options_field(method.input_type), rpc
-            assert rpc in ("Execute", "Tunnel") or method.containing_service.name in without_mail
+            assert (
+                rpc in ("Execute", "Tunnel", "WatchFeed")
+                or method.containing_service.name in without_mail
+            )
 
 
 @pytest.mark.parametrize("case", CASES, ids=[f"{n}-{each.rpc}" for n, each in enumerate(CASES)])

@@ -25,7 +25,7 @@ from mailraft.node.services.reading import blob_source
 from mailraft.node.services.writing import uploads
 from mailraft.passwords.hashes import hash_password
 from mailraft.router.core.methods import METHODS, Route
-from mailraft.v1 import common_pb2, error_pb2
+from mailraft.v1 import common_pb2, error_pb2, feed_pb2
 from mailraft.wire.slots import SLOTS
 from splitting import MIDDLE, ManualSplit, choose_names
 from three_nodes import ThreeNodes, wait_until
@@ -189,7 +189,14 @@ def test_every_rpc_that_reads_a_whole_shard_is_known():
         for each in METHODS.values()
         if each.route in (Route.SHARD, Route.EVERY_SHARD)
         and not any(name in each.path for name in about_gateways)
-    } == {"ListAccounts", "ListAliases", "ListDueDocuments", "SearchNames", "WatchShard"}
+    } == {
+        "ListAccounts",
+        "ListAliases",
+        "ListDueDocuments",
+        "SearchNames",
+        "WatchFeedRange",
+        "WatchShard",
+    }
 
 
 async def test_calls_in_progress_complete(nodes, mail, monkeypatch):
@@ -299,6 +306,17 @@ async def test_watches_miss_no_change(nodes, mail):
         assert await read_feed_until(child, moved.message_id) == {MOVED}
         parent = stale.watch_shard(1, cursors["cursor"])
         assert await read_feed_until(parent, kept.message_id) == {KEPT}
+
+
+async def test_a_feed_range_ends_at_a_split(nodes, mail):
+    """A later position of the parent would skip changes in the child."""
+    request = feed_pb2.WatchFeedRangeRequest(shard=1, last_slot=SLOTS - 1)
+    async with aclosing(mail._transport.stream(request, DEADLINE_S)) as pages:
+        first = await anext(pages)
+        await ManualSplit(nodes).run()
+        await mail.deliver(RAW, to=[KEPT])
+        async for page in pages:
+            assert page == first
 
 
 async def test_a_rename_continues_across_a_split(nodes, mail, monkeypatch):

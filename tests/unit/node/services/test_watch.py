@@ -413,3 +413,49 @@ async def test_a_shard_that_cannot_be_watched() -> None:
         old = change_pb2.WatchShardRequest(shard=0, cursor=shard.cursor)
         error = await expect_error(calls.messages.WatchShard(old).read())
         assert isinstance(error, errors.StateTooOldError)
+
+
+async def test_an_unbroken_shard_stream_repeats_nothing() -> None:
+    """Each change is sent once, whether or not it shares a millisecond with the previous one."""
+    async with start_fake_node() as (node, calls):
+        stream = calls.messages.WatchShard(change_pb2.WatchShardRequest(shard=0))
+        await stream.read()
+        seen = []
+
+        async def read_until(object_id: str) -> None:
+            changes = []
+            while all(each.id != object_id for each in changes):
+                changes += (await stream.read()).changes
+            seen.extend(each.SerializeToString() for each in changes)
+
+        for step_ms in (0, 10):
+            await calls.create(ALICE)
+            for _ in range(3):
+                node.time_ms += step_ms
+                [[stored]] = await calls.deliver(delivery(MAIL, ALICE))
+                await read_until(stored.message_id)
+            await calls.accounts.DeleteAccount(
+                account_pb2.DeleteAccountRequest(
+                    account_id=ALICE, request_id=request_id(), force=True
+                )
+            )
+            await read_until(ALICE)
+        stream.cancel()
+        assert len(seen) == len(set(seen)) == 18
+
+
+async def test_a_shard_cursor_names_its_cluster_from_level_6(monkeypatch) -> None:
+    """A restored cluster refuses it, and a cursor in the format of 0.6.0 still resumes."""
+    async with start_fake_node() as (node, calls):
+        cursors = [""]
+        for level in (5, 6):
+            monkeypatch.setattr(node.cluster, "feature_level", level)
+            shard = WatchShardClient(calls, 0, cursors[-1])
+            await shard.read_initial_cursor()
+            shard.call.cancel()
+            cursors.append(shard.cursor)
+        assert len(tokens.decode_page_token(cursors[1], ("WatchShard", 0))) == 8
+        monkeypatch.setattr(node.cluster, "cluster_id", "restored")
+        request = change_pb2.WatchShardRequest(shard=0, cursor=cursors[2])
+        error = await expect_error(calls.messages.WatchShard(request).read())
+        assert isinstance(error, errors.StateTooOldError)
