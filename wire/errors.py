@@ -361,6 +361,13 @@ class GatewayUnavailableError(UnavailableError):
     retry_after_default_ms = 500
 
 
+class DependencyUnavailableError(UnavailableError):
+    """Something that the gateway needs, such as a login back end, is unavailable."""
+
+    reason = error_pb2.ERROR_REASON_DEPENDENCY_UNAVAILABLE
+    retry_after_default_ms = 5_000
+
+
 class AbortedError(MailraftError):
     """A precondition of the request no longer holds; read the current state before retrying."""
 

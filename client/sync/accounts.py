@@ -61,11 +61,16 @@ class AccountCalls(ClientBase):
         return with_incarnation(response.account)
 
     def list_accounts(
-        self, *, shards: Sequence[int] = (), page_size: int = 0, **args: Unpack[ReadArgs]
+        self,
+        *,
+        shards: Sequence[int] = (),
+        page_size: int = 0,
+        exclude_internal: bool = False,
+        **args: Unpack[ReadArgs],
     ) -> Generator[account_pb2.Account, None, None]:
         """Yield every account exactly once, in no particular order.
 
-        `shards` restricts the listing.
+        `shards` restricts the listing. `exclude_internal` omits `$web` and the accounts of groups.
 
         The default read consistency level is the cluster's, because session consistency applies
         only to single accounts. If a shard cannot be read, the iteration raises that shard's error.
@@ -77,6 +82,7 @@ class AccountCalls(ClientBase):
                 read_options=self._build_read_options("", args),
                 page_size=page_size,
                 page_token=page_token,
+                exclude_internal=exclude_internal,
             )
             response: account_pb2.ListAccountsResponse = self._send(
                 request, self._get_deadline_s(args)

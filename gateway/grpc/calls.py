@@ -103,6 +103,11 @@ class ServicerTable:
         except errors.CommitUnknownError as error:
             # The error names the request ID of one step, but the caller must repeat its own.
             raise make_commit_unknown(error, request_id) from None
+        except errors.UnavailableError as error:
+            if error.reason:
+                raise
+            # A router would take this status without a reason for the loss of the gateway.
+            raise errors.DependencyUnavailableError(error.message) from None
         except TimeoutError:
             late = errors.DeadlineExceededError(f"{method.name} did not finish before the deadline")
             if method.mutation:

@@ -13,6 +13,7 @@ from mailraft.router.core.shard_order import order_shards
 from mailraft.router.core.table import RoutingTable
 from mailraft.v1 import account_pb2
 from mailraft.wire import errors, limits, tokens
+from mailraft.wire.name_search import is_internal_account
 
 # A page ends after this many shards even if it is not full, so that one call never has to visit all
 # 4,096 shards of an empty cluster.
@@ -74,7 +75,11 @@ class AccountListing:
 
     def record_success(self, response: Any) -> None:
         """Add the response of the current shard to the page."""
-        self.page.accounts.extend(response.accounts)
+        self.page.accounts.extend(
+            each
+            for each in response.accounts
+            if not (self._request.exclude_internal and is_internal_account(each.account_id))
+        )
         self.page.served.extend(response.served)
         self._remaining -= len(response.accounts)
         if response.next_page_token:

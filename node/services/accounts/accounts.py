@@ -23,6 +23,7 @@ from mailraft.node.services.writing import mutations
 from mailraft.v1 import account_pb2 as pb
 from mailraft.v1 import error_pb2
 from mailraft.wire import errors, metadata, tokens
+from mailraft.wire.name_search import is_internal_account
 from mailraft.wire.server import access
 from mailraft.wire.slots import SLOTS
 
@@ -200,6 +201,8 @@ class AccountHandler:
                 continue
             if full:
                 break
+        if request.exclude_internal:
+            page.remove_internal_accounts()
         return page.response
 
 
@@ -245,6 +248,12 @@ class _AccountPage:
             # Routers up to 0.5.0 look for new shards only when they begin a page.
             return self._set_next_page_token(replica.group + 1, after)
         return bool(next_after) and self._set_next_page_token(replica.group, next_after)
+
+    def remove_internal_accounts(self) -> None:
+        accounts = self.response.accounts
+        for index in reversed(range(len(accounts))):
+            if is_internal_account(accounts[index].account_id):
+                del accounts[index]
 
     def _set_next_page_token(self, shard: int, after: str) -> bool:
         self.response.next_page_token = tokens.encode_account_position(self._chosen, shard, after)

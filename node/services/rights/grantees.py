@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from mailraft.node.mailstore.rights.grants import compute_grantee_id
+from mailraft.node.common.interfaces import View
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.rights.grants import compute_grantee_id, scan_grantees
 from mailraft.node.services import validate
 from mailraft.v1 import common_pb2 as pb
 from mailraft.wire import limits, tokens
@@ -34,6 +36,24 @@ def list_grantee_ids(principal: pb.Principal, owner_id: str) -> list[bytes]:
 def list_writer_ids(options: pb.WriteOptions, owner_id: str) -> list[bytes]:
     """Return the grantees to whose rights a write is limited, or none if it has no principal."""
     return list_grantee_ids(options.principal, owner_id) if options.HasField("principal") else []
+
+
+def check_group_incarnations(principal: pb.Principal, view: View, owner_id: str) -> None:
+    """Raise BAD_FIELD if a group has rights in an account only under an omitted incarnation.
+
+    The name alone cannot match, because a new group would inherit the rights of a deleted one.
+    """
+    prefix = account_key_prefix(owner_id)
+    complete = {each.name for each in principal.groups if each.incarnation}
+    for name in sorted({each.name for each in principal.groups} - complete):
+        records = scan_grantees(view, prefix, compute_grantee_id(pb.GRANTEE_KIND_GROUP, name))
+        incarnations = {record.incarnation for _, record in records}
+        if incarnations and "" not in incarnations:
+            raise validate.bad_field_error(
+                "principal.groups",
+                f"the group {name!r} needs its incarnation; pass the principal that LogIn or "
+                "ResolveUser returns",
+            )
 
 
 def check_grantee(grantee: pb.Grantee, field: str) -> None:

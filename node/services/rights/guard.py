@@ -6,8 +6,8 @@ none of the tables refuses every principal.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from copy import copy
 from dataclasses import replace
 from typing import Any
@@ -31,7 +31,7 @@ from mailraft.node.services.base import (
     run_concurrently,
 )
 from mailraft.node.services.rights import grantees, read_rules, redaction, states
-from mailraft.v1 import mailbox_pb2
+from mailraft.v1 import error_pb2, mailbox_pb2
 from mailraft.wire import errors, feature_levels, principals
 from mailraft.wire.server.serialized import SerializedResponse
 
@@ -45,6 +45,11 @@ DELEGATED_WRITES = frozenset(
 )
 OWNER_ONLY = frozenset(
     {"ListDeletedMailboxes", "ListExpungedMessages", "UndeleteMessages", "WaitCommitted"}
+)
+_DENIALS = (
+    error_pb2.ERROR_REASON_MAILBOX_NOT_FOUND,
+    error_pb2.ERROR_REASON_MESSAGE_NOT_FOUND,
+    error_pb2.ERROR_REASON_RIGHTS_MISSING,
 )
 _ACCEPTING = DELEGATED_WRITES | OWNER_ONLY | set(read_rules.RULES)
 
@@ -139,8 +144,22 @@ class _MethodGuard:
         options.ClearField("principal")
         return converted
 
+    @contextmanager
+    def _explain_denial(self, request: Any, call: HandlerCall) -> Iterator[None]:
+        """Name the likely cause if a principal is denied that has given a group only by name."""
+        try:
+            yield
+        except (MailstoreError, errors.MailraftError) as error:
+            principal = getattr(request, self._field).principal
+            if error.reason in _DENIALS and not all(each.incarnation for each in principal.groups):
+                replica = call.node.replica_for_account(request.account_id)
+                if not replica.stopped:
+                    grantees.check_group_incarnations(principal, replica.view, request.account_id)
+            raise
+
     async def _read(self, request: Any, call: HandlerCall, check: _ReadCheck) -> Any:
-        response = await self._handler(request, call)
+        with self._explain_denial(request, call):
+            response = await self._handler(request, call)
         delegate = check.confirm()
         if delegate.reads_everything:
             return response
@@ -165,7 +184,8 @@ class _MethodGuard:
     async def _write(
         self, request: Any, arguments: Sequence[Any], grantee_ids: Sequence[bytes]
     ) -> Any:
-        response = await self._handler(request, *arguments)
+        with self._explain_denial(request, arguments[-1]):
+            response = await self._handler(request, *arguments)
         # The current rights apply, because the reply may be that of an earlier attempt.
         with stale_routes.after_commit():
             replica = arguments[-1].node.replica_for_account(request.account_id)

@@ -427,11 +427,17 @@ class ListAccountsRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _builtins.int
+    EXCLUDE_INTERNAL_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     page_token: _builtins.str
     return_partial_success: _builtins.bool
     """If true, shards that cannot be read are skipped and reported in `unreachable` (AIP-217). If
     false, such a shard fails the call.
+    """
+    exclude_internal: _builtins.bool
+    """Omits the accounts that hold mailraft's own records instead of mail: `$web`, and `$group:NAME`
+    for each group. A page may then be empty although another follows. Servers older than 0.7.0
+    ignore this field.
     """
     @_builtins.property
     def shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -449,10 +455,11 @@ class ListAccountsRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         return_partial_success: _builtins.bool = ...,
+        exclude_internal: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_options", b"read_options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "return_partial_success", b"return_partial_success", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclude_internal", b"exclude_internal", "page_size", b"page_size", "page_token", b"page_token", "read_options", b"read_options", "return_partial_success", b"return_partial_success", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

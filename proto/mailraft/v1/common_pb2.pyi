@@ -502,6 +502,7 @@ Global___WriteOptions: _TypeAlias = WriteOptions  # noqa: Y015
 @_typing.final
 class Principal(_message.Message):
     """The user on whose behalf a call is made. The caller vouches for all fields. See rights.proto.
+    LogIn and ResolveUser return a complete principal.
 
     NODES BEFORE 0.6.0 IGNORE A PRINCIPAL AND ALLOW EVERYTHING, so send one only if GetCapabilities
     reports feature level 5. Below that level, newer servers fail with FEATURE_NOT_ENABLED.
@@ -548,7 +549,9 @@ class Grantee(_message.Message):
     """1 to 255 bytes, which are compared exactly. Empty for ANYONE."""
     incarnation: _builtins.str
     """The Account.incarnation of the account, so that a later account with the same ID inherits
-    nothing. It is optional for a group, and empty for ANYONE.
+    nothing. It is empty for ANYONE, and for a group that only the caller knows and has granted
+    rights to without one. A group from `mailraft group` has an incarnation, without which its
+    grants do not apply.
     """
     def __init__(
         self,

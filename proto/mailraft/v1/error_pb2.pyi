@@ -68,6 +68,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_GATEWAY_UNAVAILABLE: _ErrorReason.ValueType  # 8
     """The call needs a gateway with the setting grpc_address, and none is running or reachable."""
+    ERROR_REASON_DEPENDENCY_UNAVAILABLE: _ErrorReason.ValueType  # 9
+    """A gateway could not serve the call, because something that it needs, such as a login back end,
+    is unavailable. The message names the cause. Routers and clients do not retry the call.
+    """
     ERROR_REASON_STATE_MISMATCH: _ErrorReason.ValueType  # 20
     """---- ABORTED: do not retry the same request. Read the current state first. --------------------
 
@@ -270,6 +274,10 @@ returns the outcome and never applies the write twice. Detail: CommitUnknown.
 """
 ERROR_REASON_GATEWAY_UNAVAILABLE: ErrorReason.ValueType  # 8
 """The call needs a gateway with the setting grpc_address, and none is running or reachable."""
+ERROR_REASON_DEPENDENCY_UNAVAILABLE: ErrorReason.ValueType  # 9
+"""A gateway could not serve the call, because something that it needs, such as a login back end,
+is unavailable. The message names the cause. Routers and clients do not retry the call.
+"""
 ERROR_REASON_STATE_MISMATCH: ErrorReason.ValueType  # 20
 """---- ABORTED: do not retry the same request. Read the current state first. --------------------
 

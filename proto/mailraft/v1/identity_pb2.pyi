@@ -53,7 +53,8 @@ class User(_message.Message):
     @_builtins.property
     def sender_addresses(self) -> _containers.RepeatedCompositeFieldContainer[Global___SenderAddress]:
         """The choices for the From field, beginning with the account's own address. Aliases with more
-        than 20 targets are not listed.
+        than 20 targets are not listed. An account ID without a domain has an address in each of the
+        gateway's `domains`.
         """
 
     @_builtins.property
