@@ -33,6 +33,7 @@ from mailraft.gateway.grpc.delivery import DeliveryServicer
 from mailraft.gateway.grpc.identity import IdentityServicer
 from mailraft.gateway.grpc.listener import GrpcListener, GrpcOptions
 from mailraft.gateway.grpc.provisioning import ProvisioningServicer
+from mailraft.gateway.grpc.submissions import SubmissionServicer
 from mailraft.gateway.imap.server import ImapServer
 from mailraft.gateway.imap.settings import ImapOptions, ImapSettings
 from mailraft.gateway.imap.sharing.pending_moves import PendingMoveHandler
@@ -300,6 +301,9 @@ class Gateway:
         bound_addresses = dict(await self._listeners.open(listeners))
         if self._grpc is not None:
             servicers: list[object] = [
+                SubmissionServicer(
+                    self._client, addresses, self._queue, has_relay=self._outbox.has_relay
+                ),
                 DeliveryServicer(local_delivery, self._client.session),
                 IdentityServicer(
                     self._client, addresses, logins, default_mailboxes=self._imap.default_mailboxes

@@ -29,6 +29,7 @@ PARTS = (
     "rights",
     "search",
     "sessions",
+    "submissions",
 )
 SOURCES = (SOURCE, *(SOURCE.with_name(f"{name}.py") for name in PARTS))
 RUFF = Path(sys.executable).parent / "ruff"

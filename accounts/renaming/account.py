@@ -102,13 +102,18 @@ async def rename_account(
 
 
 async def abandon_account_rename(
-    client: AsyncClient, old: str, new: str, *, domains: Domains = ()
+    client: AsyncClient,
+    old: str,
+    new: str,
+    *,
+    domains: Domains = (),
+    operator: AsyncClient | None = None,
 ) -> None:
     """Give up an unfinished rename, and point the aliases at the old account again.
 
     The new name becomes an alias of the old account. Raises RenameConflictError or MailraftError.
     """
-    await AccountRename(client, old, new).abandon()
+    await AccountRename(client, old, new, operator=operator).abandon()
     if await read_targets(client, new) == [old]:
         await redirect_references(client, new, old, domains)
 

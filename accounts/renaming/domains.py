@@ -112,7 +112,9 @@ async def rename_domain(
     return await rename.run(plan, drop_old_addresses=drop_old_addresses)
 
 
-async def abandon_domain_rename(client: AsyncClient, old: str, new: str) -> None:
+async def abandon_domain_rename(
+    client: AsyncClient, old: str, new: str, *, operator: AsyncClient | None = None
+) -> None:
     """Give up an unfinished domain rename, without undoing it.
 
     What has moved stays in the new domain, and the other new names become aliases of their old
@@ -126,7 +128,7 @@ async def abandon_domain_rename(client: AsyncClient, old: str, new: str) -> None
         )
 
     async def abandon(name: str) -> None:
-        rename = AccountRename(client, name, plan.rename(name))
+        rename = AccountRename(client, name, plan.rename(name), operator=operator)
         if await rename.has_begun():
             await rename.abandon()
 
@@ -138,7 +140,8 @@ async def abandon_domain_rename(client: AsyncClient, old: str, new: str) -> None
 
     await _for_each(plan.accounts, abandon)
     await _for_each(
-        plan.unreleased_accounts, lambda name: AccountRename(client, name, plan.rename(name)).run()
+        plan.unreleased_accounts,
+        lambda name: AccountRename(client, name, plan.rename(name), operator=operator).run(),
     )
     await _for_each(plan.aliases, point_back)
     await _remove_intent(client, plan)

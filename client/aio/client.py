@@ -17,6 +17,7 @@ from mailraft.client.aio.messages import MessageCalls
 from mailraft.client.aio.rights import RightsCalls
 from mailraft.client.aio.search import SearchCalls
 from mailraft.client.aio.sessions import SessionCalls
+from mailraft.client.aio.submissions import SubmissionCalls
 from mailraft.client.incarnations import IncarnationGuard
 from mailraft.client.options import ReadLevel, WriteLevel, validate_keywords
 from mailraft.client.session import Session
@@ -38,6 +39,7 @@ class AsyncClient(
     RightsCalls,
     SearchCalls,
     SessionCalls,
+    SubmissionCalls,
 ):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 

@@ -24,6 +24,7 @@ from mailraft.client.sync.messages import MessageCalls
 from mailraft.client.sync.rights import RightsCalls
 from mailraft.client.sync.search import SearchCalls
 from mailraft.client.sync.sessions import SessionCalls
+from mailraft.client.sync.submissions import SubmissionCalls
 from mailraft.v1 import cluster_pb2, common_pb2
 from mailraft.wire import tokens
 
@@ -41,6 +42,7 @@ class Client(
     RightsCalls,
     SearchCalls,
     SessionCalls,
+    SubmissionCalls,
 ):
     """A client for the accounts, mailboxes and messages of a mailraft cluster.
 

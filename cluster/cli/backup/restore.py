@@ -67,8 +67,8 @@ RequeueOption = Annotated[
     bool,
     typer.Option(
         "--requeue",
-        help="Send the redirects and replies that were in the queue at the restored time. Their "
-        "recipients may have received them already.",
+        help="Send the outgoing mail that was queued or scheduled at the restored time. Its "
+        "recipients may have received it already.",
     ),
 ]
 

@@ -135,7 +135,7 @@ async def rename(
     if abandon:
         has_options = dry_run or drop_old_addresses
         renaming.confirm_abandoning(session, old, new, yes=yes, has_options=has_options)
-        await domains.abandon_domain_rename(client, old, new)
+        await domains.abandon_domain_rename(client, old, new, operator=session.find_admin_client())
         session.print_result(f"abandoned {old}→{new}", {"domain": old, "abandoned": new})
         return
     operator = session.find_admin_client()

@@ -51,12 +51,14 @@ async def rename(
 
     client = session.client
     local = await load_extended_table(session, domains)
+    operator = session.find_admin_client()
     if abandon:
         confirm_abandoning(session, account, new, yes=yes, has_options=dry_run or drop_old_address)
-        await renaming.abandon_account_rename(client, account, new, domains=local)
+        await renaming.abandon_account_rename(
+            client, account, new, domains=local, operator=operator
+        )
         session.print_result(f"abandoned {account}→{new}", {"account": account, "abandoned": new})
         return
-    operator = session.find_admin_client()
     result = await renaming.preview_account_rename(
         client, account, new, operator=operator, domains=local
     )
