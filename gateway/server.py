@@ -17,6 +17,7 @@ from mailraft.accounts.domains.published import publish_settings
 from mailraft.accounts.domains.table import AddressOverrides
 from mailraft.accounts.queue.entries import MOVE_KIND
 from mailraft.accounts.shares.senders import list_delegated_senders
+from mailraft.accounts.submissions.senders import SenderRules
 from mailraft.client import AsyncClient, MailraftError
 from mailraft.gateway.auth.identity import create_resolver
 from mailraft.gateway.auth.logins import LoginAttempt, LoginManager, LoginOptions
@@ -27,6 +28,7 @@ from mailraft.gateway.common.spool import SpoolBudget
 from mailraft.gateway.common.tls import ServerTls
 from mailraft.gateway.delivery.notifications import SuccessNotifier
 from mailraft.gateway.delivery.service import LocalDelivery
+from mailraft.gateway.delivery.submissions import register_submission_handlers
 from mailraft.gateway.filtering.options import FilterOptions
 from mailraft.gateway.filtering.service import MailFilter
 from mailraft.gateway.grpc.delivery import DeliveryServicer
@@ -261,6 +263,13 @@ class Gateway:
             notifier=SuccessNotifier(self._client, self._outbox),
             quota_grace=options.quota_grace,
             outbox=self._outbox,
+        )
+        register_submission_handlers(
+            self._outbox,
+            options.smtp_relay,
+            local_delivery,
+            SenderRules(self._client, addresses),
+            self._metrics,
         )
         lmtp = Lmtp(self._client, addresses, options.name, spools, delivery=local_delivery)
         policy = QuotaPolicyServer(

@@ -90,7 +90,7 @@ class LocalTransport:
 
 def _derive_request_id(status: ReleaseStatus) -> bytes:
     """Return the same ID in every attempt, with a time that the store still accepts."""
-    start_ms = max(status.record.send_at_ms, status.record.created_ms)
+    start_ms = status.record.release_ms
     age_ms = max(status.claim.read_clock_ms() - start_ms, 0)
     time_ms = start_ms + age_ms - age_ms % _REQUEST_ID_LIFETIME_MS
     # Two accounts can have the same submission ID, and a rename changes the account's name.

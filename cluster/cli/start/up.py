@@ -169,7 +169,7 @@ def _check_relay_settings(**values: str | bool | Path | None) -> dict[str, str |
     from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
     from mailraft.cluster.process.smtp_relay import load_smtp_relay
 
-    given = {name: value for name, value in values.items() if value}
+    given: dict[str, str | bool | Path] = {name: value for name, value in values.items() if value}
     try:
         load_smtp_relay(SmtpRelaySettings.model_validate({"insecure": True, **given}))
     except ValidationError as error:
