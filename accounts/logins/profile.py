@@ -18,6 +18,7 @@ from mailraft.accounts.addresses.resolver import AddressResolver
 from mailraft.accounts.shares import names
 from mailraft.accounts.shares.pointers import CONCURRENT_ACCOUNTS_MAX
 from mailraft.accounts.shares.received import LISTED_OWNERS_MAX, SharedAccount, ShareFinder
+from mailraft.accounts.submissions.senders import FALLBACK_DOMAIN
 from mailraft.client import AsyncClient, Consistency, errors
 from mailraft.client.paths import SEPARATOR
 from mailraft.common.concurrency import run_concurrently
@@ -177,7 +178,9 @@ class ProfileReader:
         address = MailAddress.parse(name)
         if address.domain == SUBSTITUTE_DOMAIN:
             return
-        domains = [address.domain] if address.domain else list(table.local_domains)
+        domains = (
+            [address.domain] if address.domain else list(table.local_domains or [FALLBACK_DOMAIN])
+        )
         targets = set(map(ascii_domain, domains))
         domains += sorted(each.name for each in table.records.values() if each.alias_of in targets)
         for domain in domains:

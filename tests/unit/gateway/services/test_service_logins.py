@@ -57,6 +57,7 @@ async def describe_refusal(call, kind=errors.LoginFailedError):
     return caught.value.message, tuple(caught.value.metadata.items())
 
 
+@pytest.mark.slow
 async def test_users_log_in_with_what_they_type(site, admin, connect_service):
     """Spellings, aliases, device passwords and master users work, and each login is recorded."""
     attempts = []
