@@ -12,6 +12,7 @@ from mailraft.internal.v1 import command_pb2
 from mailraft.internal.v1.command_policy_pb2 import CommandPolicy
 from mailraft.node.common.command_policies import get_policy
 from mailraft.wire.name_search import WEB_ACCOUNT
+from mailraft.wire.submissions import is_submission_document
 
 # A gateway claims a queue entry by replacing it on the condition of its etag. A full disk accepts
 # such a replacement up to this size, so that queued mail can still be sent and removed.
@@ -39,6 +40,9 @@ def _adds_documents(command: command_pb2.Command) -> bool:
 
 def _adds_document(change: command_pb2.DocumentChange, essential: tuple[str, ...]) -> bool:
     if change.operation != command_pb2.DOCUMENT_OPERATION_PUT:
+        return False
+    # Mail to many recipients has a large record, and is sent again unless its status is stored.
+    if change.HasField("if_object") and is_submission_document(change.name):
         return False
     if len(change.content) > REPLACEMENT_MAX_BYTES:
         return True

@@ -12,7 +12,9 @@ from mailraft.accounts.queue.entries import QueueEntry, now_ms
 from mailraft.accounts.submissions import acceptance, cancellation, history, limits
 from mailraft.client import DeleteDocument, PutDocument, SendingState, errors
 from mailraft.client.ids import request_ids
+from mailraft.internal.v1 import command_pb2
 from mailraft.mime.compose.header import format_date
+from mailraft.node.engine.admission import adds_data
 from mailraft.node.mailstore import rules
 from mailraft.v1.cluster_pb2 import LevelPolicy
 from mailraft.v1.document_pb2 import Document
@@ -233,3 +235,14 @@ async def test_resent_mail_goes_to_its_newest_recipients(site: SendingSite) -> N
     blocks = "".join(f"Resent-From: {ANN}\nResent-To: {each}@remote.test\n" for each in "ab")
     sent = await site.send(raw=blocks.encode() + RAW)
     assert [each.email for each in sent.recipients] == ["a@remote.test"]
+
+
+def test_a_full_disk_accepts_the_status_of_many_recipients() -> None:
+    """An existing record can be replaced whatever its size, but none can be added."""
+    command = command_pb2.Command()
+    change = command.write_documents.document_changes.add(
+        name="$submissions/records/1", operation=command_pb2.DOCUMENT_OPERATION_PUT, content=LARGE
+    )
+    assert adds_data(command)
+    change.if_object.modseq = 1
+    assert not adds_data(command)

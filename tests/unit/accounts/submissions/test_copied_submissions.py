@@ -53,6 +53,7 @@ async def test_a_recreated_account_inherits_nothing(site: SendingSite) -> None:
 
 async def test_the_restore_of_an_account(site: SendingSite, tmp_path: Path) -> None:
     """In place, the current records decide. After a deletion, the operator does."""
+    (tmp_path / "backup").mkdir()
     store = DirectoryStore(tmp_path / "backup")
     early = await site.send(send_time_ms=TOMORROW_MS)
     async with BackupNodeClient(await site.client.cluster_map(), Insecure()) as nodes:
@@ -81,6 +82,7 @@ async def test_the_restore_of_an_account(site: SendingSite, tmp_path: Path) -> N
 
 async def test_the_restore_of_a_cluster(site: SendingSite, tmp_path: Path) -> None:
     """A request is not sent again, whether or not the backup has its record."""
+    (tmp_path / "backup").mkdir()
     store = DirectoryStore(tmp_path / "backup")
     request_id = request_ids.next()
     await site.send(request_id=request_id)
