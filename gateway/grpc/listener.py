@@ -2,7 +2,7 @@
 
 The listener sees passwords and acts on behalf of its callers, which the role gateway must not be
 able to do. It therefore has a certificate of its own, with the role router. The role node is
-narrower, and suffices for all calls about mail and accounts (`access.FORWARDABLE`).
+narrower, and suffices for all calls that a service may make.
 """
 
 from __future__ import annotations

@@ -143,8 +143,8 @@ async def register(
     can also be passed as `shards`, its name in release 0.3.0. Set the event `stopping` before
     `server.stop()` to end the streams that never end by themselves. `extra` lists additional
     services to serve, such as those of the control plane. `pages` and `query_cache` replace the
-    default caches. Without an `index`, searches read every message. `wrap` does not apply to
-    tunneled calls.
+    default caches. Without an `index`, searches read every message. `wrap` applies to a tunneled
+    call only if the node has no handler for it.
     """
     node = shards if node is None else node
     if node is None or maps is None or version is None:
@@ -157,9 +157,9 @@ async def register(
         *map(guard_service, extra),
     ]
     handlers = [create_grpc_handler(each, node) for each in services]
-    if wrap is not None:
-        server.add_generic_rpc_handlers(tuple(wrap(handlers, stopping)))
-    server.add_generic_rpc_handlers((*handlers, tunnel.create_handler(handlers, stopping)))
+    wrapped = () if wrap is None else tuple(wrap(handlers, stopping))
+    tunnels = tunnel.create_handler((*handlers, *wrapped), stopping)
+    server.add_generic_rpc_handlers((*wrapped, *handlers, tunnels))
     names = [each.descriptor.full_name for each in services]
     if wrap is not None:
         forwarded = method_policies.load_gateway_methods().values()

@@ -29,7 +29,7 @@ from mailraft.wire.server.privileges import LIMITED_UNIT, Privileges
 PRINCIPAL_KEY = "x-mailraft-principal"  # The value has the form role/name.
 # The value has the URIs of that principal's privileges, separated by spaces.
 PRIVILEGES_KEY = "x-mailraft-privileges"
-# With this key, a node has the role of a router for the methods in FORWARDABLE.
+# With this key, a node has the role of a router for the methods that services may call.
 FORWARDED_KEY = "x-mailraft-forwarded"
 FORWARDED_METADATA = ((FORWARDED_KEY, "1"),)
 
@@ -93,6 +93,8 @@ FORWARDABLE = frozenset(
     and Role.NODE not in TABLE[path]
     and method.descriptor.containing_service.name != "SessionService"
 ).union(method_policies.load_gateway_methods())
+# The gRPC listener of a gateway may have a node's certificate, and forwards every call of a service.
+_DELEGABLE = FORWARDABLE.union(path for path, roles in TABLE.items() if Role.SERVICE in roles)
 _AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)
 _CREATE_ACCOUNT = "/mailraft.v1.AccountService/CreateAccount"
@@ -305,7 +307,7 @@ def authorize_method(
     """
     if caller is None:
         return None
-    if caller.role is Role.NODE and method in FORWARDABLE and FORWARDED_KEY in dict(metadata):
+    if caller.role is Role.NODE and method in _DELEGABLE and FORWARDED_KEY in dict(metadata):
         caller = Principal(Role.ROUTER, caller.name)
     forwarded = [value for key, value in metadata if key == PRINCIPAL_KEY]
     if forwarded:

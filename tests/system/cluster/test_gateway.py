@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.client import AsyncClient, errors
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
 from mailraft.passwords import hashes as passwords
 
@@ -61,3 +62,20 @@ async def test_lmtp_deliveries_are_readable_over_imap(tmp_path: Path) -> None:
         assert "geheim" not in "".join(
             each.read_text("utf-8") for each in cluster.logs_folder.iterdir()
         )
+
+
+@pytest.mark.timeout(180)
+async def test_the_router_finds_the_gateway_without_a_quorum(tmp_path: Path) -> None:
+    """A gateway without mail ports serves at once, and is found again by a single node."""
+    options = LocalOptions(nodes=3, shards=1, insecure=True, grpc=True)
+    async with LocalCluster(tmp_path / "cluster", options) as cluster:
+        await cluster.wait_ready()
+        async with AsyncClient(cluster.router_address, insecure=True, direct=False) as mail:
+            await mail.provision_account("alice", "correct horse battery")
+            response = await mail.log_in("Alice", "correct horse battery")
+            assert response.user.principal.account_id == "alice"
+            cluster.kill(1)
+            cluster.kill(2)
+            await cluster.restart_router()
+            with pytest.raises(errors.BadFieldError):  # Only a gateway validates the request.
+                await mail.deliver_to_addresses(b"Subject: lost\r\n\r\n", [])

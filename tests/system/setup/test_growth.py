@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from mailraft.client import Client
 from mailraft.cluster.control.topology import mapfile
 from setup_runs import DOMAIN, Administrator, LoopbackHost, name_hosts
 
@@ -128,6 +129,14 @@ def test_one_host_grows_to_three(admin: Administrator, make_host: HostFactory) -
     messages = read_over_imap(admin, third, "user0")
     assert b"before the change, for user0" in messages
     assert b"over LMTP" in messages
+    node = admin.read_settings("mail2", "node-2")["listen_address"]
+    with Client(node, certs=admin.directory / "certs", direct=False, deadline_s=60) as service:
+        service.provision_account("desk", "correct horse battery")
+        assert not service.get_out_of_office("desk").enabled
+        assert (
+            service.log_in(f"desk@{DOMAIN}", "correct horse battery").user.principal.account_id
+            == "desk"
+        )
     assert all(each.poll() is None for each in third.processes.values())
 
     shutil.rmtree(first.root)

@@ -24,11 +24,17 @@ from mailraft.cluster.ops.certs import authority
 from mailraft.cluster.process.settings import GatewaySettings
 from mailraft.gateway.grpc.calls import GatewayCall
 from mailraft.gateway.grpc.listener import GrpcListener, GrpcOptions
+from mailraft.router.core.attempts import AttemptHistory
+from mailraft.router.core.destinations import find_destination
+from mailraft.router.core.methods import get_method
+from mailraft.router.core.placeholder_map import make_placeholder_map
+from mailraft.router.core.retries import RetryState
+from mailraft.router.core.table import ClusterTopology
 from mailraft.router.server import gateway_calls, gateway_directory, service
-from mailraft.v1 import session_pb2
+from mailraft.v1 import identity_pb2, session_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.submission_pb2_grpc import SubmissionServiceStub
-from mailraft.wire import limits
+from mailraft.wire import limits, method_policies
 from mailraft.wire.credentials import Insecure
 from mailraft.wire.server import access, large_requests
 from mailraft.wire.server.access import Role
@@ -45,6 +51,7 @@ class RecordingServicer:
         self.calls: list[GatewayCall] = []
         self.may_answer = asyncio.Event()
         self.may_answer.set()
+        self.replaced: Sequence[object] = ()
         self.store: AsyncClient | None = None
 
     async def SendMessage(self, request: Any, call: GatewayCall) -> Any:
@@ -88,7 +95,8 @@ def servicer(monkeypatch: pytest.MonkeyPatch) -> RecordingServicer:
     recording = RecordingServicer()
     start = GrpcListener.start
 
-    async def start_recording(listener: GrpcListener, _: Sequence[object]) -> str:
+    async def start_recording(listener: GrpcListener, servicers: Sequence[object]) -> str:
+        recording.replaced = servicers
         return await start(listener, [recording])
 
     monkeypatch.setattr(GrpcListener, "start", start_recording)
@@ -166,8 +174,36 @@ async def test_the_store_audits_the_right_caller(
         "forwarded": "service/client",
     }
     [relay] = await caller_client.list_relays()
+    assert (await caller_client.get_delivery_capabilities(relay)).settings
     with pytest.raises(errors.MethodNotAllowedError, match="the role service"):
         await caller_client.list_gateways(relay)
+
+
+async def test_the_key_of_a_node_does_not_administer(site: ApiSite) -> None:
+    """A listener with that key cannot pass on the calls that are reserved for operators."""
+    await site.start_gateway(certificate="node-1")
+    admin = site.connect("admin", "gateway")
+    [relay] = await admin.list_relays()
+    with pytest.raises(errors.MethodNotAllowedError, match="only by a router"):
+        await admin.list_gateways(relay)
+
+
+async def test_every_rpc_has_a_servicer(site: ApiSite, servicer: RecordingServicer) -> None:
+    """A gateway has exactly one handler for each RPC of ROUTE_GATEWAY."""
+    await site.start_gateway()
+    for path, method in method_policies.load_gateway_methods().items():
+        assert sum(hasattr(each, method.descriptor.name) for each in servicer.replaced) == 1, path
+
+
+def test_a_login_is_not_repeated_at_its_deadline() -> None:
+    """A client gives the first attempt all of its time, and then reports that it has run out."""
+    request = identity_pb2.LogInRequest()
+    topology = ClusterTopology(make_placeholder_map(["a", "b"]))
+    destination = find_destination(topology, get_method(request), request)
+    attempts = AttemptHistory(destination, RetryState())
+    assert attempts.next_timeout_s(30.0) == 30.0
+    with pytest.raises(errors.DeadlineExceededError):
+        attempts.record_failure("a", errors.DeadlineExceededError(), 0.2, lambda: True)
 
 
 @pytest.mark.parametrize("name", ["gateway", "client"])

@@ -30,7 +30,7 @@ class GrpcSettings(CallSettings):
     grpc_certificate: CertificateName = Field(default="router", min_length=1)
     """Name of the gRPC listener's certificate in `certs_folder`, with the role router or node.
 
-    With the role node, the listener refuses the calls about the cluster itself.
+    With the role node, the listener refuses the calls that administer the cluster.
     """
 
     @model_validator(mode="after")
