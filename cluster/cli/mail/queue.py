@@ -11,7 +11,7 @@ import typer
 from mailraft.cluster.cli.output import emit
 from mailraft.cluster.cli.session import CommandSession, DryRunOption, client_command
 from mailraft.cluster.errors import NotConfirmedError, SettingsError
-from mailraft.wire import errors
+from mailraft.wire import errors, submissions
 
 if TYPE_CHECKING:
     from mailraft.accounts.queue.admin import ListedEntry
@@ -21,7 +21,8 @@ app = typer.Typer(
     help="List, flush and delete queued outgoing mail.", no_args_is_help=True, rich_markup_mode=None
 )
 
-KINDS: Final = ("smtp", "submit", "submit-local", "learn", "move")
+_SUBMISSION_KINDS: Final = (submissions.SUBMIT_KIND, submissions.LOCAL_SUBMIT_KIND)
+KINDS: Final = ("smtp", *_SUBMISSION_KINDS, "learn", "move")
 _RECIPIENTS_SHOWN_MAX: Final = 5
 _COLUMNS: Final = {
     "ID": "id",
@@ -83,6 +84,12 @@ async def flush_queue(
             "its sender can cancel the submission and send it again",
         )
     selected = [each for each in selected if not each.is_scheduled]
+    submitted = [each for each in selected if each.ref.kind in _SUBMISSION_KINDS]
+    if submitted and not ids and session.find_admin_client() is None:
+        # A script that has only the client certificate can still flush all other entries.
+        note = f"note: {len(submitted)} submissions are left out, which need the admin certificate"
+        typer.echo(note, err=True)
+        selected = [each for each in selected if each.ref.kind not in _SUBMISSION_KINDS]
     await _apply(session, "flushed", admin.flush_entry, selected, dry=dry_run)
 
 
@@ -138,7 +145,10 @@ async def _apply(
 ) -> None:
     """Change each selected entry that no gateway is processing, and print the result."""
     idle = [each for each in selected if not each.is_active]
-    done = [each for each in idle if dry or await change(session.client, each)]
+    # The role service may not change submissions. A missing certificate fails before any change.
+    has_submissions = any(each.ref.kind in _SUBMISSION_KINDS for each in idle)
+    client = session.admin_client if has_submissions else session.client
+    done = [each for each in idle if dry or await change(client, each)]
     refs = {each.ref for each in done}
     skipped = [each.ref.entry_id for each in selected if each.ref not in refs]
     line = f"{verb} {len(done)} of {len(selected)} entries"

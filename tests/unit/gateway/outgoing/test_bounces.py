@@ -1,0 +1,198 @@
+"""Tests of the delivery reports that return for submissions."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from mailraft.accounts.renaming.account import rename_account
+from mailraft.accounts.scripts.store import AccountScripts
+from mailraft.client import errors
+from mailraft.client.ids import request_ids
+from mailraft.gateway.delivery.bounces import BounceMatcher
+from mailraft.mime.delivery_reports import parse_status_notification
+from mailraft.v1 import common_pb2, rights_pb2
+from released_mail import ANNA, BOB, CAROL, DAVE, ReleaseSite, run_release_site
+from scripted_relay import wait_until
+
+RELAYED = "RELAYED 2.0.0"
+FAILED = "FAILED 5.1.1"
+STATUS_CODES = {"failed": "5.1.1", "delayed": "4.4.1", "delivered": "2.0.0", "relayed": "2.0.0"}
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[ReleaseSite]:
+    """Yield a site with one gateway."""
+    async with run_release_site(tmp_path) as running:
+        await running.start_gateway()
+        yield running
+
+
+def build_report(
+    envelope_id: str, recipient: str = CAROL, action: str = "failed", message_id: str = "other@x"
+) -> bytes:
+    """Return the report of a server to which the recipient's mail was forwarded."""
+    return f"""Content-Type: Multipart/Report; report-type=delivery-status;
+ boundary="b/1"
+
+--b/1
+
+This is the explanation.
+--b/1
+Content-Type: message/delivery-status
+
+Reporting-MTA: dns; mx.example.com
+Original-Envelope-Id: {envelope_id}
+
+Original-Recipient: rfc822;{recipient.upper()}
+Final-Recipient: rfc822; forwarded@example.net
+Action: {action}
+Status: {STATUS_CODES[action]} (a comment)
+
+--b/1
+Content-Type: text/rfc822-headers
+
+Message-ID: <{message_id.strip("<>")}>
+--b/1--
+""".replace("\n", "\r\n").encode()
+
+
+async def test_reports_update_their_recipient(site: ReleaseSite) -> None:
+    """ENVID or the Message-ID finds the submission, and a late report changes no final status."""
+    sent = await site.send(CAROL, DAVE)
+    await site.wait_for_queue()
+    final = [FAILED, "DELIVERED 2.0.0"]
+    steps = [
+        (build_report(sent.id, action="relayed"), [RELAYED, RELAYED]),
+        (build_report(sent.id, action="delayed"), ["RELAYED 4.4.1", RELAYED]),
+        (build_report("", message_id=sent.header_message_id), [FAILED, RELAYED]),
+        (build_report(sent.id, DAVE, "delivered"), final),
+        (build_report(sent.id, action="delayed"), final),
+    ]
+    for report, expected in steps:
+        await site.client.deliver_to_addresses(report, ANNA)
+        assert await site.read_status(sent) == expected
+    assert len(await site.read_inbox()) == len(steps)
+
+
+async def test_unrelated_reports_change_nothing(site: ReleaseSite) -> None:
+    """A report needs the right ID, recipient and destination, and cannot stop queued mail."""
+    await grant_send_as(site)
+    site.relay.replies = {"RCPT": ["250 ok", "450 later"]}
+    sent = await site.send(CAROL, DAVE)
+    await site.wait_for_queue("deferred")
+    for report, address in (
+        (build_report("0" * 36, message_id=sent.header_message_id), ANNA),
+        (build_report(sent.id, "other@example.com"), ANNA),
+        (build_report(sent.id), BOB),
+        (build_report(sent.id, DAVE), ANNA),
+        (b"Content-Type: message/rfc822\r\n\r\n" + build_report(sent.id), ANNA),
+    ):
+        await site.client.deliver_to_addresses(report, address)
+    await site.flush()
+    assert await site.read_status(sent) == [RELAYED, RELAYED]
+
+
+async def test_report_can_overtake_the_reply_of_the_relay(site: ReleaseSite) -> None:
+    """The later write of the queue does not turn a bounce back into RELAYED."""
+    site.relay.gates["."] = asyncio.Event()
+    sent = await site.send(CAROL, DAVE)
+    await wait_until(lambda: site.relay.waiting)
+    await site.client.deliver_to_addresses(build_report(sent.id), ANNA)
+    site.relay.gates["."].set()
+    await site.wait_for_queue()
+    assert await site.read_status(sent) == [FAILED, RELAYED]
+    assert len(await site.read_inbox()) == 1
+
+
+async def grant_send_as(site: ReleaseSite) -> None:
+    """Allow Anna to send from the addresses of Bob."""
+    anna = await site.client.get_account(ANNA)
+    grantee = common_pb2.Grantee(
+        kind=common_pb2.GRANTEE_KIND_ACCOUNT, name=ANNA, incarnation=anna.incarnation
+    )
+    await site.client.set_rights(
+        BOB, [rights_pb2.Grant(grantee=grantee, rights="lr", send_as=True)]
+    )
+
+
+async def test_report_finds_the_delegate_of_an_alias(site: ReleaseSite) -> None:
+    """The status changes although another account receives the report, and discards it."""
+    await grant_send_as(site)
+    await site.client.set_alias("help@example.org", [BOB])
+    await AccountScripts(site.client, BOB).put("main", b"discard;", activate=True)
+    sent = await site.send(CAROL, sender="help@example.org")
+    await site.wait_for_queue()
+    await site.client.deliver_to_addresses(build_report(sent.id), "help@example.org")
+    assert await site.read_status(sent) == [FAILED]
+    assert await site.read_inbox(BOB) == []
+
+
+@pytest.mark.slow
+async def test_report_follows_a_rename(site: ReleaseSite) -> None:
+    """A report to the former address updates the record in the renamed account."""
+    sent = await site.send(CAROL)
+    await site.wait_for_queue()
+    await rename_account(site.client, ANNA, "anne@example.org", domains=["example.org"])
+    await site.client.deliver_to_addresses(build_report(sent.id), ANNA)
+    assert await site.read_status(sent, "anne@example.org") == [FAILED]
+
+
+async def test_a_failed_update_defers_only_reports(
+    site: ReleaseSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The retry stores the status and no second copy, and other mail is never examined."""
+
+    async def fail(*_: object) -> None:
+        raise errors.UnavailableError("no leader")
+
+    sent = await site.send(CAROL)
+    await site.wait_for_queue()
+    deliver = site.client.deliver_to_addresses
+    request_id = request_ids.next()
+    with monkeypatch.context() as patch:
+        patch.setattr(BounceMatcher, "apply", fail)
+        [deferred] = await deliver(build_report(sent.id), ANNA, request_id=request_id)
+        [ordinary] = await deliver(b"Subject: Hello\r\n\r\n", BOB)
+    assert "4.3.0" in str(deferred)
+    assert "4.3.0" not in str(ordinary)
+    await deliver(build_report(sent.id), ANNA, request_id=request_id)
+    assert await site.read_status(sent) == [FAILED]
+    assert len(await site.read_inbox()) == 1
+
+
+@pytest.mark.parametrize("address", ["jö@example.com", r"<j\x{F6}@example.com>"])
+@pytest.mark.parametrize("encoding", [b"8bit", b"base64"])
+def test_international_reports_are_parsed(address: str, encoding: bytes) -> None:
+    """Both forms of an address are read, in any transfer encoding (RFC 6533)."""
+    status = (
+        f"Reporting-MTA: dns; x\n\nFinal-Recipient: utf-8; {address}\nAction: Failed\n".encode()
+    )
+    if encoding == b"base64":
+        status = base64.encodebytes(status)
+    report = parse_status_notification(
+        b"Content-Type: multipart/report; boundary=b\n\n--b\n"
+        b"Content-Type: message/global-delivery-status\nContent-Transfer-Encoding: %b\n\n%b\n--b\n"
+        b"Content-Type: message/global\n\nMessage-Id:\n <1@x>\n\nMessage-Id: <2@x>"
+        % (encoding, status)
+    )
+    assert report == ("", "<1@x>", [("", "jö@example.com", "failed", "", "")])
+
+
+def test_damaged_reports_raise_no_error() -> None:
+    """A report is delivered whatever it contains, so the parser accepts any bytes."""
+    rng = random.Random(0)
+    insertions = [b"\xff", b"\0", b"\r", b"\n\n", b'"', b"*", b"*0*", b";", b"'", b"\n--b/1\n"]
+    parsed = 0
+    for _ in range(500):
+        raw = bytearray(build_report("1"))
+        for _ in range(4):
+            offset = rng.randrange(len(raw))
+            raw[offset:offset] = rng.choice(insertions)
+        parsed += parse_status_notification(bytes(raw)) is not None
+    assert 0 < parsed < 500
