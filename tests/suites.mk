@@ -296,6 +296,11 @@ acl-dovecot: $(VENV) ## compare random commands on shared mailboxes with Dovecot
 sieve-dovecot: $(VENV) ## compare generated Sieve scripts with sieve-test (CORPUS=a:b, SCRIPTS, SEED0)
 	@$(BIN)/python -m tests.compat.sieve.differential --corpus "$$CORPUS" --count $(SCRIPTS) --seed $(SEED0)
 
+.PHONY: thread-orders
+thread-orders: $(VENV) ## compare threads across orders of arrival, with notmuch and with a model (CORPUS=a:b)
+	@MAILRAFT_THREAD_CORPUS="$$CORPUS" MAILRAFT_THREAD_SEEDS=$(SEEDS) $(PYTEST) tests/compat/notmuch \
+		tests/unit/node/mailstore/test_thread_merges.py -s -rs --tb=short
+
 .PHONY: search-index
 search-index: $(VENV) ## compare random searches with and without the index (CORPUS=a:b, SEARCHES, SEED)
 	@$(BIN)/python -m tests.system.search_index.run --corpus "$$CORPUS" --searches $(SEARCHES) \

@@ -1,6 +1,7 @@
 """Tests the merging of threads in the state machine, with and without the native core."""
 
 import itertools
+import os
 import random
 from collections import defaultdict
 
@@ -301,7 +302,7 @@ def run_history(store, rng, model, *, with_purges):
 
 @pytest.mark.usefixtures("_small_steps")
 @pytest.mark.parametrize("with_purges", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("MAILRAFT_THREAD_SEEDS", "4"))))
 def test_random_histories_match_a_union_find_model(store, seed, with_purges):
     """Threads equal the model's sets, all earlier IDs resolve, and no record outlives the mail."""
     model = DisjointSets()
