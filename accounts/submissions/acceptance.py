@@ -1,6 +1,6 @@
 """Accepts a message for sending.
 
-One append stores the Sent copy, the record, the queue entry and the counts, and expunges the draft.
+One append stores the Sent copy, the record and the queue entry, and expunges the draft.
 It requires that the record is absent, so at most one attempt of a request takes effect. Every other
 attempt finds that record, whichever error it meets first.
 """
@@ -15,7 +15,6 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from mailraft.accounts.addresses.resolver import AddressResolver
-from mailraft.accounts.conflicts import retry_on_conflict
 from mailraft.accounts.domains.suspension import DomainSuspendedError
 from mailraft.accounts.queue.entries import (
     CHUNK_BYTES,
@@ -29,8 +28,9 @@ from mailraft.accounts.submissions.access import AccountAccess
 from mailraft.accounts.submissions.attachments import collect_chunks
 from mailraft.accounts.submissions.composing import compose
 from mailraft.accounts.submissions.copies import mark_original
+from mailraft.accounts.submissions.counting import SendingAllowance, SendingCounter
 from mailraft.accounts.submissions.drafts import check_is_draft, find_authorship
-from mailraft.accounts.submissions.limits import DAY_MS, USAGE_DOCUMENT, SendingLimits, SendingUsage
+from mailraft.accounts.submissions.limits import DAY_MS, USAGE_DOCUMENT
 from mailraft.accounts.submissions.local_recipients import refuse_remote_recipients
 from mailraft.accounts.submissions.preparing import PreparedMessage, prepare_message
 from mailraft.accounts.submissions.queueing import prepare_entry
@@ -49,7 +49,6 @@ from mailraft.v1 import change_pb2, common_pb2, delivery_pb2
 from mailraft.v1 import submission_pb2 as pb
 from mailraft.v1.compose_pb2 import MessageFields
 from mailraft.wire.request_ids import check_request_id
-from mailraft.wire.submissions import LIMITS_DOCUMENT
 
 SCHEDULE_MAX_DAYS: Final = 366
 _YEAR_2000_MS: Final = 946_684_800_000
@@ -74,8 +73,7 @@ class Submitter:
         self._resolver = resolver
         self._notify = notify
         self._has_relay = has_relay
-        # The submissions of an account take turns, because they would conflict on its counts.
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._counters: WeakValueDictionary[tuple[str, str], SendingCounter] = WeakValueDictionary()
 
     async def send(
         self, request: pb.SendMessageRequest, is_in_scope: ScopeTest | None = None
@@ -210,7 +208,8 @@ class Submitter:
         message: PreparedMessage,
     ) -> delivery_pb2.AppendMessagesResponse:
         if len(message.copy) > CHUNK_BYTES:
-            await _check_limits(access, record)  # A refusal should not leave an upload behind.
+            allowance = await SendingAllowance.read(access)
+            allowance.admit(record)  # A refusal should not leave an upload behind.
         draft_id = request.draft_id or request.replace_draft_id
         item = await access.build_item(
             message.copy, request.request_id, is_replacement=bool(draft_id)
@@ -229,51 +228,35 @@ class Submitter:
         ref = EntryRef(access.account_id, access.account.incarnation, kind, record.submission_id)
         changes: list[DocumentChange] = [records.build_put(record), records.build_index_put(record)]
         changes += await prepare_entry(access.store, ref, record, message)
-        commit = partial(_commit, access, record, append, changes)
-        async with self._locks.setdefault(access.account_id, asyncio.Lock()):
-            try:
-                response = await retry_on_conflict("the count of sent mail", commit)
-            except errors.LimitReachedError as error:
-                collection = error.metadata.get("collection")
-                if f"{collection}/" not in (records.RECORDS_PREFIX, records.INDEX_PREFIX):
-                    raise
-                await history.remove_oldest(access.store, access.account_id)
-                response = await retry_on_conflict("the count of sent mail", commit)
+        write = partial(_write, access, append, changes)
+        counter = self._counters.setdefault((ref.account_id, ref.incarnation), SendingCounter())
+        try:
+            response = await counter.commit(access, record, write)
+        except errors.LimitReachedError as error:
+            collection = error.metadata.get("collection")
+            if f"{collection}/" not in (records.RECORDS_PREFIX, records.INDEX_PREFIX):
+                raise
+            await counter.make_space(access)
+            response = await counter.commit(access, record, write)
         self._notify(ref, record.send_at_ms)
         return response
 
 
-async def _commit(
+async def _write(
     access: AccountAccess,
-    record: SubmissionRecord,
     append: delivery_pb2.AppendMessagesRequest,
     changes: Sequence[DocumentChange],
+    counts: Sequence[PutDocument],
 ) -> delivery_pb2.AppendMessagesResponse:
     """Make the write that accepts a submission. Raises EtagMismatchError if the counts changed."""
-    counts = await _check_limits(access, record)
     del append.document_changes[:]
-    append.document_changes.extend(build_changes([*changes, counts]))
+    append.document_changes.extend(build_changes([*changes, *counts]))
     try:
         return await access.append(access.mail, append, MailboxRole.SENT)
     except errors.EtagMismatchError as error:
         if error.metadata.get("document") == USAGE_DOCUMENT:
             raise
         raise errors.OverloadedError("another attempt of this request is in progress") from None
-
-
-async def _check_limits(access: AccountAccess, record: SubmissionRecord) -> PutDocument:
-    """Check that an account may accept a new submission, and return the change that counts it."""
-    names = [USAGE_DOCUMENT, LIMITS_DOCUMENT, history.FLOOR_DOCUMENT]
-    policy = (await access.store.cluster_map()).policy
-    found = await access.store.get_documents(
-        access.account_id, names, consistency=Consistency.LEASE
-    )
-    request_ms = records.get_request_time_ms(record.submission_id)
-    history.check_floor(access.account, found.get(history.FLOOR_DOCUMENT), request_ms)
-    recipients = len(record.list_pending())
-    usage = SendingUsage(found.get(USAGE_DOCUMENT), now_ms())
-    usage.check(SendingLimits.decode(found.get(LIMITS_DOCUMENT)).resolve(policy), recipients)
-    return usage.build_put(recipients)
 
 
 def _check_request(request: pb.SendMessageRequest) -> None:

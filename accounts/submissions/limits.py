@@ -1,7 +1,7 @@
 """Limits the number of recipients to which an account sends within an hour and within a day.
 
-The counts are one document, which changes atomically with each submission and on the condition of
-its etag. They are therefore exact with any number of gateways, and a retry counts once.
+The counts are one document, which changes only on the condition of its etag. The limits therefore
+hold with any number of gateways.
 """
 
 from __future__ import annotations

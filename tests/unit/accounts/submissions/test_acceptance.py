@@ -160,6 +160,15 @@ async def test_limits_are_exact_with_two_gateways(site: SendingSite) -> None:
     assert await site.count() == (8, 8)
 
 
+async def test_refused_submissions_are_not_counted(site: SendingSite) -> None:
+    """This includes those of a burst, which are counted before they are written."""
+    await site.client.update_account(ANN, max_messages=2)
+    gateway = site.make_gateway()
+    await asyncio.gather(*(gateway.send(build_request()) for _ in range(8)), return_exceptions=True)
+    [document] = (await site.client.get_documents(ANN, [limits.USAGE_DOCUMENT])).values()
+    assert limits.SendingUsage(document, now_ms()).count(limits.DAY_MS) == 4
+
+
 def test_the_error_says_when_a_retry_succeeds() -> None:
     """Counts leave their window, and those of a clock that was far ahead are ignored."""
     start_ms = 100 * limits.DAY_MS
