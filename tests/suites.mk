@@ -276,6 +276,10 @@ domain-rename: $(VENV) ## rename a domain behind Postfix under steady delivery, 
 sieve-faults: $(VENV) ## filter, redirect and answer mail behind Postfix while processes are killed (root; MAILS, SEED)
 	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.outgoing.run --mails $(MAILS) $(if $(SEED),--seed $(SEED))
 
+.PHONY: send-faults
+send-faults: $(VENV) ## submit mail through plain stubs while processes are killed and a shard splits (root; MAILS, SEED)
+	@PYTHONPATH=tests/support $(BIN)/python -m tests.system.outgoing.submissions --mails $(MAILS) $(if $(SEED),--seed $(SEED))
+
 .PHONY: imap-model
 imap-model: $(VENV) ## check random IMAP clients on two gateways against a model (MINUTES, SEED)
 	@$(BIN)/python -m tests.sim.imap_model.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

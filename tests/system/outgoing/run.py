@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
@@ -59,11 +59,14 @@ POSTFIX_SETTINGS = {
 RELAY_SETTINGS = {"mynetworks": "127.0.0.1", "smtpd_relay_restrictions": "permit_mynetworks,reject"}
 UNKNOWN_OUTCOMES = ("whose outcome is unknown", "may be sent more than once")
 
+Observer = Callable[[bytes], None]
+
 
 class Forwarder:
     """A TCP proxy that passes each connection to the next loopback port that accepts it."""
 
-    def __init__(self, targets: Sequence[int]) -> None:
+    def __init__(self, targets: Sequence[int], on_reply: Observer | None = None) -> None:
+        self._on_reply = on_reply
         self.is_down = False
         self.connected = asyncio.Event()
         self._targets, self._turns = targets, itertools.cycle(targets)
@@ -76,14 +79,20 @@ class Forwarder:
             except OSError:
                 continue
             self.connected.set()
-            await asyncio.gather(_copy(reader, far_writer), _copy(far_reader, writer))
+            await asyncio.gather(
+                _copy(reader, far_writer), _copy(far_reader, writer, self._on_reply)
+            )
             return
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, observe: Observer | None = None
+) -> None:
     try:
         with suppress(OSError):
             while data := await reader.read(65_536):
+                if observe is not None:
+                    observe(data)
                 writer.write(data)
                 await writer.drain()
     finally:
@@ -93,23 +102,24 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 class Site:
     """Three nodes, two gateways behind a balancer, and Postfix."""
 
+    queue_kind = "smtp"
+
     def __init__(self, directory: Path, rng: random.Random) -> None:
         self.faults: Counter[str] = Counter()
         self.cluster = LocalCluster(directory, LocalOptions(shards=4, insecure=True))
+        self.acceptance_times_s: asyncio.Queue[float] = asyncio.Queue()
         self._random = rng
         self._gateways: list[ChildProcess] = []
         self._relays: list[Forwarder] = []
 
     async def start(self, stack: AsyncExitStack) -> None:
-        """Start all processes, which `stack` stops, and create the accounts with their scripts."""
+        """Start all processes, which `stack` stops, and create the accounts."""
         await stack.enter_async_context(self.cluster)
         await self.cluster.wait_ready(120)
         self.client: AsyncClient = await stack.enter_async_context(
             self.cluster.client(deadline_s=60)
         )
-        for account in ACCOUNTS:
-            await self.client.create_account(account)
-            await AccountScripts(self.client, account).put("main", workload.SCRIPT, activate=True)
+        await self.create_accounts()
         self._lmtp_ports = ports.choose(2)
         balancer = await stack.enter_async_context(run_listener(Forwarder(self._lmtp_ports).serve))
         main = POSTFIX_SETTINGS | {"virtual_transport": f"lmtp:inet:{ports.LOOPBACK}:{balancer}"}
@@ -117,13 +127,27 @@ class Site:
             postfix_instance.run_postfix(main, RELAY_SETTINGS)
         )
         for lmtp_port in self._lmtp_ports:
-            self._relays.append(Forwarder([self.postfix.submission_port]))
+            self._relays.append(Forwarder([self.postfix.submission_port], self._observe_relay))
             relay_port = await stack.enter_async_context(run_listener(self._relays[-1].serve))
             gateway = self._create_gateway(lmtp_port, relay_port)
             stack.push_async_callback(gateway.wait_stopped, 10)
             stack.callback(gateway.terminate)
             self._gateways.append(gateway)
         await self._restart()
+
+    async def create_accounts(self) -> None:
+        """Create the accounts with their scripts."""
+        for account in ACCOUNTS:
+            await self.client.create_account(account)
+            await AccountScripts(self.client, account).put("main", workload.SCRIPT, activate=True)
+
+    def choose_gateway_settings(self) -> dict[str, str]:
+        """Return the further settings of a new gateway."""
+        return {}
+
+    def _observe_relay(self, reply: bytes) -> None:
+        if b"queued as" in reply:
+            self.acceptance_times_s.put_nowait(time.monotonic())
 
     def _create_gateway(self, lmtp_port: int, relay_port: int) -> ChildProcess:
         name = f"gateway-{len(self._gateways) + 1}"
@@ -136,7 +160,7 @@ class Site:
             "smtp_relay": f"{ports.LOOPBACK}:{relay_port}",
             "log_format": "json",
         }
-        settings.dump(path, values)
+        settings.dump(path, values | self.choose_gateway_settings())
         log_path = self.cluster.logs_folder / f"{name}.log"
         return ChildProcess(name, ("gateway", "--config", str(path)), log_path)
 
@@ -208,17 +232,19 @@ class Site:
         while empty_rounds < 3 and time.monotonic() - changed_s < STALL_MAX_S:
             await asyncio.sleep(1)
             with suppress(MailraftError):
-                queued = len([each async for each in admin.list_entries(self.client, ["smtp"])])
+                queued = len(
+                    [each async for each in admin.list_entries(self.client, [self.queue_kind])]
+                )
                 queued += await asyncio.to_thread(self.postfix.count_queued)
                 empty_rounds = 0 if queued else empty_rounds + 1
                 if queued != last:
                     last, changed_s = queued, time.monotonic()
         return last
 
-    async def read_stored(self) -> AsyncIterator[tuple[str, str, bytes]]:
+    async def read_stored(self, accounts: Sequence[str]) -> AsyncIterator[tuple[str, str, bytes]]:
         """Yield the account, the mailbox and the content of every stored message."""
         level = Consistency.LINEARIZABLE
-        for account in ACCOUNTS:
+        for account in accounts:
             for mailbox in await self.client.list_mailboxes(account, consistency=level):
                 async for message in self.client.iter_messages(account, mailbox.id):
                     yield account, mailbox.name, await self.client.fetch_body(account, message.id)
@@ -241,7 +267,7 @@ async def run(directory: Path, count: int, seed: int) -> bool:
             await site.inject_faults(tasks.create_task(site.send(mails)))
         print("all mails have been sent; waiting for the queues to drain", flush=True)
         left = await site.drain()
-        stored = [each async for each in site.read_stored()]
+        stored = [each async for each in site.read_stored(ACCOUNTS)]
         postfix_log = site.postfix.read_log()
     (directory / "logs" / "postfix.log").write_text(postfix_log)
     verdict = workload.check(mails, stored, site.postfix.relayed)
@@ -269,9 +295,9 @@ def _format_counts(counts: Counter[str]) -> str:
     return ", ".join(f"{count} {name}" for name, count in counts.items())
 
 
-def main() -> None:
+def main(trial: Callable[[Path, int, int], Awaitable[bool]], description: str) -> None:
     """Run from the command line, and keep the directory of a run that fails."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--mails", type=int, default=5_000)
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))
     arguments = parser.parse_args()
@@ -281,10 +307,10 @@ def main() -> None:
         sys.exit(reason)
     directory = Path(tempfile.mkdtemp(prefix="mailraft-outgoing-"))
     print(f"seed {arguments.seed}, directory {directory}", flush=True)
-    if not asyncio.run(run(directory, arguments.mails, arguments.seed)):
+    if not asyncio.run(trial(directory, arguments.mails, arguments.seed)):
         sys.exit(f"failed; the logs are in {directory / 'logs'}")
     shutil.rmtree(directory)
 
 
 if __name__ == "__main__":
-    main()
+    main(run, __doc__)
