@@ -97,7 +97,7 @@ class Forwarder:
                 continue
             local = next(filter(None, (each.service(name) for each in services)))
             remote = make_handler(self._dispatcher, method, stopping)
-            wrap = {
+            wrap: Callable[[ApiMethod, Behavior, Behavior], Behavior] = {
                 "unary_unary": self._wrap_unary,
                 "unary_stream": self._wrap_stream,
                 "stream_unary": self._wrap_upload,
@@ -159,7 +159,7 @@ class Forwarder:
 
         return call
 
-    def _wrap_feed(self, _method: ApiMethod, _local: Behavior, remote: Behavior) -> Behavior:
+    def _wrap_feed(self, _: ApiMethod, _local: Behavior, remote: Behavior) -> Behavior:
         """Merge the feeds of the shards for every caller, even for one that has a cluster map."""
 
         async def call(request: Any, context: Context) -> AsyncIterator[Any]:

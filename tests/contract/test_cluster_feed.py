@@ -10,9 +10,12 @@ from api_site import run_api_site
 from mailraft.accounts.renaming.account import rename_account
 from mailraft.client import ChangeCause, ChangeKind, NewMessage, ObjectType, errors
 from mailraft.cluster.ops.certs import authority
+from mailraft.node.mailstore.splits import ownership
 from mailraft.node.replica.shard import Replica
 from mailraft.v1.common_pb2 import MAILBOX_ROLE_DRAFTS, MAILBOX_ROLE_INBOX
+from mailraft.v1.feed_pb2 import WatchFeedRangeRequest, WatchFeedResponse
 from mailraft.wire.server.access import Role
+from mailraft.wire.slots import SLOTS
 from three_nodes import wait_until
 
 RAW = b"Subject: hello\r\n\r\nText\r\n"
@@ -195,3 +198,35 @@ async def test_a_filtered_feed_advances_and_ends_with_its_consumer(site, via, mo
             assert not response.events
     replica = listen.call_args.args[0]
     await wait_until(lambda: not replica._watchers)
+
+
+async def test_a_range_ends_when_its_shard_loses_a_slot(site, monkeypatch):
+    """The stream issues no position from after a split."""
+    mail = site.connect()
+    request = WatchFeedRangeRequest(shard=1, last_slot=SLOTS - 1)
+    async with aclosing(mail._transport.stream(request, 30)) as pages:
+        first = await anext(pages)
+        monkeypatch.setattr(ownership, "read_slots", lambda _: range(SLOTS - 1))
+        await mail.deliver(RAW, to=[ANN])
+        async for page in pages:
+            assert page == first
+
+
+async def test_the_client_resumes_and_reports_an_outage(site, monkeypatch):
+    """A stream that cannot be reopened does not look like an absence of mail."""
+    mail = site.connect()
+    requested = []
+
+    async def stream(request, _deadline_s):
+        requested.append(request.cursor)
+        if len(requested) == 1:
+            yield WatchFeedResponse(cursor="first")
+        raise errors.ShuttingDownError
+
+    monkeypatch.setattr(mail._transport, "stream", stream)
+    async with aclosing(mail.watch_feed()) as responses:
+        assert not (await anext(responses)).delayed
+        assert await anext(responses) == WatchFeedResponse(cursor="first", delayed=True)
+    assert requested == ["", "first"]
+    with pytest.raises(errors.ShuttingDownError):
+        await read_cursor(mail)

@@ -1,14 +1,18 @@
 """The stored feed of a shard: its events, its expiry, and the positions that it refuses."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from apply_driver import ApplyDriver
 from mailbox_driver import DAY_MS, CreateAccount
-from mailraft.internal.v1.command_pb2 import Command
+from mailraft.internal.v1.command_pb2 import Append, Command
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import feed_records
 from mailraft.node.services.watching import feed_reader
+from mailraft.node.services.writing import append
+from mailraft.v1.change_pb2 import CHANGE_CAUSE_SENT
 from mailraft.v1.feed_pb2 import FeedFilter
 from mailraft.wire import errors
 from mailraft.wire.feed import EventFilter
@@ -103,3 +107,10 @@ def test_a_position_of_another_history_is_refused(feed_id, history, names, delay
         other.run(CreateAccount(name))
     with pytest.raises(errors.StateTooOldError, match="resynchronize"):
         open_reader(other, open_reader(original).encode_position(), history)
+
+
+@pytest.mark.parametrize(("level", "expected"), [(5, 0), (6, CHANGE_CAUSE_SENT)])
+def test_a_cause_enters_the_log_only_from_level_6(level, expected):
+    """Before the upgrade is finalized, the append succeeds without it."""
+    call = SimpleNamespace(node=SimpleNamespace(cluster=SimpleNamespace(feature_level=level)))
+    assert append._choose_cause(CHANGE_CAUSE_SENT, Append(), call) == expected
