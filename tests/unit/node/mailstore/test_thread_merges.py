@@ -159,8 +159,9 @@ def test_a_rejected_delivery_merges_nothing(store):
 
 
 @pytest.mark.usefixtures("_small_steps")
-def test_the_work_of_an_entry_is_bounded(store):
+def test_the_work_of_an_entry_is_bounded(store, monkeypatch):
     """All recipients share one limit, and maintenance steps of a limited size move the rest."""
+    monkeypatch.setattr(thread_merges, "WORK_PER_ENTRY_MAX", 10)
     accounts = (ACCOUNT, "bob", "carol", "dave")
     store.run(*map(d.CreateAccount, accounts[1:]))
     store.run(*(build_delivery(ids, accounts) for ids in "ab" * 6))
@@ -169,7 +170,7 @@ def test_the_work_of_an_entry_is_bounded(store):
         return sum(bool(m.original_thread) for each in accounts for m in store.read_messages(each))
 
     store.run(build_delivery("cab", accounts))
-    assert 0 < count_moved() <= 4
+    assert 0 < count_moved() <= 10
     while (before := count_moved()) < 24:
         store.audit()
         store.step()
@@ -216,6 +217,19 @@ def test_a_merge_moves_the_messages_of_a_deleted_mailbox(store):
     assert kinds[record_pb2.OBJECT_KIND_MAILBOX].destroyed == [int(created.mailbox)]
 
 
+def test_a_queued_removal_spares_a_message_that_was_expunged_since(store):
+    """The step that removes the records of a thread checks its references again."""
+    for ids in ("a", "b", "cab"):
+        store.deliver(ids)
+    store.expunge(3)
+    store.now_ms += rules.UNDELETE_WINDOW_DEFAULT_MS + rules.PURGE_INTERVAL_MS
+    while store.view.get(keys.thread_task(PREFIX, 1)) is None:
+        store.step()
+    store.expunge(1, 2)
+    store.run_maintenance()
+    assert store.resolve(2) == 1
+
+
 def test_the_native_core_keeps_ordinary_replies(store):
     """A merging delivery is left to Python, but a later reply to the merged thread is not."""
 
@@ -236,6 +250,8 @@ def check_changes(store, since, before):
     """Check that the changes since a state describe the difference in messages and threads."""
     after = store.read_threads()
     kinds = changes.list_changes(store.view, ACCOUNT, since, None, 1_000).kinds
+    watched = changes.summarize_changes(store.view, ACCOUNT, since).kinds
+    assert before == after or watched >= {MESSAGE, changes.THREAD}
     for kind, old, new in ((MESSAGE, before, after), (changes.THREAD, group(before), group(after))):
         reported = kinds.get(kind, changes.ChangedObjects())
         assert set(reported.created) == new.keys() - old.keys()
