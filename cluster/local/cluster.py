@@ -15,6 +15,7 @@ The processes are the same `mailraft node`, `router`, `gateway` and `web` that r
 from __future__ import annotations
 
 import asyncio
+import copy
 import fcntl
 import os
 import time
@@ -49,6 +50,7 @@ from mailraft.common import file_status, private_files
 from mailraft.router.core.ring import WEIGHT_SHARE_MILLI
 from mailraft.v1 import cluster_pb2
 from mailraft.web.endpoints import MailProtocol
+from mailraft.wire import feature_levels
 from mailraft.wire.credentials import AnyCredentials, Credentials, Insecure
 
 DEFAULT_NODES = 3
@@ -140,6 +142,7 @@ class LocalCluster:
         self.folder = folder.absolute()
         self.options = options
         self.map = cluster_pb2.ClusterMap()
+        self.feature_level = 0  # The nodes report it while `wait_ready` runs.
         self.router_address = ""
         self.imap_address = self.lmtp_address = ""  # Empty if there is no gateway.
         self.sieve_address = ""  # Empty if the gateway does not serve ManageSieve.
@@ -430,7 +433,7 @@ class LocalCluster:
         """Return the reason why the cluster is not ready, or "" if it is ready."""
         nodes = self._running_nodes()
         maps = dict(await self.maps([ROUTER, *nodes]))
-        if maps.pop(ROUTER, None) is None:
+        if (router_map := maps.pop(ROUTER, None)) is None:
             return "the router does not respond"
         if self.web_url and not ports.accepts(int(self.web_url.rpartition(":")[2])):
             return "the web process does not respond"
@@ -442,6 +445,9 @@ class LocalCluster:
         more = f" and {len(leaderless) - 16} more" if leaderless[16:] else ""
         if leaderless:
             return f"no leader in shard {', '.join(leaderless[:16])}{more}"
+        self.feature_level = max(each.feature_level for each in maps.values())
+        if router_map.epoch < self.map.epoch and router_map.feature_level < self.feature_level:
+            return "the router has an outdated cluster map"
         return "" if self._gateway is None else await self._explain_gateway_not_ready()
 
     async def _explain_gateway_not_ready(self) -> str:
@@ -644,6 +650,13 @@ class LocalCluster:
         directory = self.folder / "router"
         directory.mkdir(mode=0o700, exist_ok=True)
         values = self._build_process_settings("router", self.router_address)
+        if self.map.feature_level < feature_levels.LEVEL and self.map.epoch > 1:
+            # Only the nodes know whether the upgrade was finalized. With an older epoch, the router
+            # and its clients fetch their map instead of keeping this level.
+            outdated = copy.deepcopy(self.map)
+            outdated.epoch -= 1
+            mapfile.save(directory / "map.json", outdated)
+            values["map_file"] = Path("map.json")
         settings.dump(directory / "router.toml", {**values, "drain_s": 0.0})
         arguments = ("router", "--config", str(directory / "router.toml"))
         return ChildProcess("router", arguments, self.logs_folder / "router.log")

@@ -93,7 +93,7 @@ FORWARDABLE = frozenset(
     and Role.NODE not in TABLE[path]
     and method.descriptor.containing_service.name != "SessionService"
 ).union(method_policies.load_gateway_methods())
-# The gRPC listener of a gateway may have a node's certificate, and forwards every call of a service.
+# A gateway's gRPC listener may have a node's certificate, and forwards every call of a service.
 _DELEGABLE = FORWARDABLE.union(path for path, roles in TABLE.items() if Role.SERVICE in roles)
 _AUDITED_FOR_OPERATORS = _select_audited(MethodPolicy.AUDIT_OPERATOR)
 _ALWAYS_AUDITED = _select_audited(MethodPolicy.AUDIT_ALWAYS)

@@ -316,7 +316,7 @@ def _describe_steps_to_send(cluster: LocalCluster, connection_options: str) -> s
     from mailraft.wire import feature_levels
 
     commands = []
-    if cluster.map.feature_level < feature_levels.GATEWAY_CALLS:
+    if cluster.feature_level < feature_levels.GATEWAY_CALLS:
         commands.append(f"mailraft upgrade finalize{connection_options}")
     if certs := cluster.certs_folder:
         roles = {"client": "service", "admin": "operator"}

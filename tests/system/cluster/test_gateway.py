@@ -12,8 +12,12 @@ from pathlib import Path
 import pytest
 
 from mailraft.client import AsyncClient, errors
+from mailraft.cluster.control.topology import mapfile
+from mailraft.cluster.local import ports
 from mailraft.cluster.local.cluster import LocalCluster, LocalOptions
+from mailraft.cluster.ops.operator import AdminClient
 from mailraft.passwords import hashes as passwords
+from mailraft.v1.cluster_pb2 import Node
 
 MESSAGES = 60
 DEADLINE_S = 30
@@ -79,3 +83,23 @@ async def test_the_router_finds_the_gateway_without_a_quorum(tmp_path: Path) -> 
             await cluster.restart_router()
             with pytest.raises(errors.BadFieldError):  # Only a gateway validates the request.
                 await mail.deliver_to_addresses(b"Subject: lost\r\n\r\n", [])
+
+
+@pytest.mark.timeout(180)
+async def test_a_finalized_directory_serves_after_a_restart(tmp_path: Path) -> None:
+    """The router does not keep the feature level that map.json had before the upgrade."""
+    options = LocalOptions(nodes=1, insecure=True, grpc=True)
+    node = Node(id=1, name="n1", address=f"127.0.0.1:{ports.choose(1)[0]}", weight_milli=1000)
+    old_map = mapfile.make([node], 1)
+    old_map.feature_level = 5
+    mapfile.save(tmp_path / "map.json", old_map)
+    (tmp_path / "n1/data").mkdir(parents=True)
+    async with LocalCluster(tmp_path, options) as cluster:
+        await cluster.wait_ready()
+        async with AdminClient(cluster.router_address, cluster.credentials()) as operator:
+            await operator.finalize()
+    async with LocalCluster(tmp_path, options) as cluster:
+        await cluster.wait_ready()
+        async with AsyncClient(cluster.router_address, insecure=True, direct=False) as mail:
+            await mail.provision_account("alice")
+            assert (await mail.resolve_user("alice")).principal.account_id == "alice"
