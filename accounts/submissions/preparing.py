@@ -109,7 +109,7 @@ def _parse_message_id(header: bytes) -> str:
 
 
 def _list_authors(header: bytes) -> tuple[str, ...]:
-    """Return the addresses of all originator fields, any of which a mail program may display."""
+    """Return the addresses of all originator fields, any of which a mail client may display."""
     for name in _AUTHOR_FIELDS:
         field = f"the field {name.title()}"
         for value in submitted.list_values(header, name):

@@ -46,7 +46,9 @@ class SenderRules:
         addresses = dict.fromkeys((*record.authors, record.sender))
         for address in addresses:
             try:
-                senders = await self._resolver.find_senders(address, list_delegates)
+                senders = await self._resolver.find_senders(address)
+                if not users.issubset(senders):  # Listing the delegates takes further reads.
+                    senders = await self._resolver.find_senders(address, list_delegates)
             except UnusableNameError:
                 senders = []
             if refused := users.difference(senders):

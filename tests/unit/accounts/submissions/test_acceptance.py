@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from mailraft.accounts.queue.entries import QueueEntry, now_ms
-from mailraft.accounts.submissions import acceptance, cancellation, history, limits
+from mailraft.accounts.submissions import acceptance, cancellation, history, limits, records
+from mailraft.accounts.submissions.access import AccountAccess
+from mailraft.accounts.submissions.counting import SendingCounter
 from mailraft.client import DeleteDocument, PutDocument, SendingState, errors
 from mailraft.client.ids import request_ids
 from mailraft.internal.v1 import command_pb2
@@ -17,6 +20,7 @@ from mailraft.mime.compose.header import format_date
 from mailraft.node.engine.admission import adds_data
 from mailraft.node.mailstore import rules
 from mailraft.v1.cluster_pb2 import LevelPolicy
+from mailraft.v1.common_pb2 import WriteOptions
 from mailraft.v1.document_pb2 import Document
 from sending_site import ANN, FIELDS, RAW, TOMORROW_MS, SendingSite, build_request, list_states
 
@@ -161,12 +165,27 @@ async def test_limits_are_exact_with_two_gateways(site: SendingSite) -> None:
 
 
 async def test_refused_submissions_are_not_counted(site: SendingSite) -> None:
-    """This includes those of a burst, which are counted before they are written."""
-    await site.client.update_account(ANN, max_messages=2)
-    gateway = site.make_gateway()
-    await asyncio.gather(*(gateway.send(build_request()) for _ in range(8)), return_exceptions=True)
+    """One write counts a whole burst, and the submissions that then fail are subtracted."""
+    access = await AccountAccess.open(site.client, ANN, WriteOptions())
+    counter = SendingCounter()
+
+    async def write(counts: Sequence[PutDocument]) -> None:
+        if not counts:
+            raise errors.OverQuotaError
+        await site.client.write_documents(ANN, counts)
+
+    async def commit() -> None:
+        record = records.SubmissionRecord(
+            submission_id=records.derive_submission_id(request_ids.next()),
+            sender=ANN,
+            recipients=(records.RecipientRecord(ANN),),
+        )
+        await counter.commit(access, record, write)
+
+    results = await asyncio.gather(*(commit() for _ in range(4)), return_exceptions=True)
+    assert sum(isinstance(each, errors.OverQuotaError) for each in results) == 3
     [document] = (await site.client.get_documents(ANN, [limits.USAGE_DOCUMENT])).values()
-    assert limits.SendingUsage(document, now_ms()).count(limits.DAY_MS) == 4
+    assert limits.SendingUsage(document, now_ms()).count(limits.DAY_MS) == 1
 
 
 def test_the_error_says_when_a_retry_succeeds() -> None:
