@@ -10,7 +10,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from mailraft.wire import errors, method_policies
+from mailraft.wire import errors, method_policies, principals
 from mailraft.wire.server import account_scope, permissions
 from mailraft.wire.server.access import TABLE, Role
 from mailraft.wire.server.permissions import Permission
@@ -30,7 +30,8 @@ LIMITS = """## Permissions, scopes and rights
 
 These are the RPCs of the role `service`. A [limited certificate](../security.md#limit-a-service)
 needs one of the marked permissions. The column `default` is for a certificate without
-`--permissions`, and the permission `all` allows every row.
+`--permissions`, and the permission `all` allows every row. Some requests need further permissions:
+UpdateOutOfOffice needs `read` and `send` too, as does every change of a Sieve script.
 
 The column `scope` is for a certificate with `--domains` or `--accounts`:
 
@@ -47,6 +48,18 @@ right that reveals the mailbox, and "owner" for a request that only the owner ma
 _LIMITING = [each for each in Permission if each is not Permission.ALL]
 LIMITS_HEADERS = ("call", "default", *_LIMITING, "scope", "rights")
 _WITH_ITEMS = ("DeliverMessages", "Execute", "Tunnel")
+# The tested cases run against a node, so they lack the RPCs that a gateway serves.
+_GATEWAY_RIGHTS = {
+    "SendMessage": "`send_as`, and `i` in Sent; `r` for a reply or forward; `rte` for a draft",
+    "SaveDraft": "`i` in Drafts; `r` for a reply or forward; `rte` to replace a draft",
+    "GetSubmission": "its own submissions; `r` in the whole account",
+    "ListSubmissions": "its own submissions; `r` in the whole account",
+    "CancelSubmission": "`send_as`",
+    "ProvisionAccount": "refuses a principal",
+    "ChangePassword": "owner",
+    "GetOutOfOffice": "`a` in the whole account",
+    "UpdateOutOfOffice": "`a` in the whole account",
+}
 
 
 def rows() -> Iterator[tuple[str, ...]]:
@@ -74,7 +87,7 @@ def list_limit_rows() -> Iterator[tuple[str, ...]]:
         if Role.SERVICE in TABLE[path]:
             name = method.descriptor.name
             marks = (_mark_allowed(each, path) for each in certificates)
-            yield name, *marks, describe_scope(method), _describe_rights(name, rules)
+            yield name, *marks, describe_scope(method), _describe_rights(method, rules)
 
 
 def describe_scope(method: method_policies.DeclaredMethod) -> str:
@@ -99,7 +112,11 @@ def _mark_allowed(granted: permissions.Permissions, path: str) -> str:
     return "yes"
 
 
-def _describe_rights(name: str, rules: dict[str, Any]) -> str:
+def _describe_rights(method: method_policies.DeclaredMethod, rules: dict[str, Any]) -> str:
+    name = method.descriptor.name
+    has_principal = principals.find_options_field(method.descriptor.input_type)
+    if has_principal and method.policy.route == method.policy.ROUTE_GATEWAY:
+        return _GATEWAY_RIGHTS[name]
     if name in rules["REFUSING"].split():
         return "refuses a principal"
     formats = {"mailbox": "{}", "account": "{} in the whole account", "owner": "owner"}

@@ -301,6 +301,7 @@ async def test_every_kind_of_condition_can_be_negated(node):
         "sent": ({"from_ms": 1 << 50}, set()),
         "header": ({"name": "from", "value": "carl"}, one),
         "text": (in_body("marked").text, one),
+        "search": ({"text": "from:carl marked"}, one),
         "has_attachment": (False, everything),
         "thread_id": (message.thread_id, one),
         "modseq_min": (inbox.highest_modseq, one),
