@@ -271,6 +271,7 @@ GATED: Mapping[str, int] = MappingProxyType(
         "mailraft.internal.v1.Command.merge_threads": THREAD_MERGES,
         "mailraft.internal.v1.ChoreKind.CHORE_KIND_MERGE_THREADS": THREAD_MERGES,
         "mailraft.internal.v1.ThreadRecord": THREAD_MERGES,
+        "mailraft.internal.v1.AccountRecord.highest_merged_thread": THREAD_MERGES,
         "mailraft.internal.v1.MessageRecord.original_thread": THREAD_MERGES,
         "mailraft.internal.v1.ExpungedRecord.holds_thread": THREAD_MERGES,
         "mailraft.internal.v1.ObjectChange.previous_thread": THREAD_MERGES,

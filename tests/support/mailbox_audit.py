@@ -275,6 +275,7 @@ class _AccountAudit:
             thread = record.next_thread
             while thread != survivor:
                 merged = records.pop(thread)
+                assert thread <= self.account.highest_merged_thread
                 assert merged.merged_into in records, "a thread is listed after its target"
                 assert thread in queued or thread not in in_use, "a merge was abandoned"
                 references += held[thread] + (thread in queued)

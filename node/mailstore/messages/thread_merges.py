@@ -30,7 +30,10 @@ COUNTED_PER_UNIT = 16
 
 def find_survivor(account: AccountChange, thread: int) -> int:
     """Return the thread that receives the new messages of a possibly merged thread."""
-    while (record := _read_record(account, thread)) is not None and record.merged_into:
+    while thread <= account.record.highest_merged_thread:
+        record = _read_record(account, thread)
+        if record is None or not record.merged_into:
+            break
         thread = record.merged_into
     return thread
 
@@ -42,6 +45,7 @@ def merge(account: AccountChange, known_sizes: Mapping[int, int]) -> int:
     """
     weights = {each: _weigh(account, each, known_sizes[each]) for each in sorted(known_sizes)}
     survivor, *others = sorted(weights, key=lambda each: (-weights[each], each))
+    account.record.highest_merged_thread = max(account.record.highest_merged_thread, *others)
     target = _edit_record(account, survivor)
     target.weight = weights[survivor]
     for thread in others:

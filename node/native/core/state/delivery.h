@@ -46,11 +46,11 @@ inline uint64_t join_thread(AccountChange& account, const MessageRecord& message
     if (!thread) thread = row.thread;
     require(row.thread == thread || !account.merges_threads);
   }
-  if (thread) {
+  if (!thread) {
+    thread = message.message;
+  } else if (thread <= account.record.highest_merged_thread) {
     Bytes stored = account.txn.get(keys::thread_record(account.prefix, thread));
     require(!parse_message<ThreadRecord>(stored).merged_into);
-  } else {
-    thread = message.message;
   }
   for (Bytes digest : unknown)
     account.txn.put(keys::thread_key(account.prefix, digest), ThreadKeyRecord{FORMAT, thread, 1});

@@ -19,12 +19,12 @@ struct AccountRecord {
   uint64_t object_modseq, undelete_window_ms, trimmed_modseq;
   int64_t trim_due_ms;
   uint32_t doomed_mailboxes;
-  uint64_t kept_bytes, kept_messages;
+  uint64_t kept_bytes, kept_messages, highest_merged_thread;
   FIELDS((1, format)(2, restore_epoch)(3, creation_index)(4, created_ms)(5, modseq)
          (6, quota_bytes)(7, quota_messages)(8, used_bytes)(9, used_messages)(10, next_mailbox)
          (11, next_message)(12, last_uid_validity)(13, mailbox_count)(14, attributes)
          (15, object_modseq)(16, undelete_window_ms)(17, trimmed_modseq)(18, trim_due_ms)
-         (19, doomed_mailboxes)(20, kept_bytes)(21, kept_messages))
+         (19, doomed_mailboxes)(20, kept_bytes)(21, kept_messages)(24, highest_merged_thread))
 };
 
 struct MailboxRecord {

@@ -290,6 +290,7 @@ class AccountRecord(_message.Message):
     KEPT_MESSAGES_FIELD_NUMBER: _builtins.int
     DISABLED_FIELD_NUMBER: _builtins.int
     FROZEN_UNTIL_MS_FIELD_NUMBER: _builtins.int
+    HIGHEST_MERGED_THREAD_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     restore_epoch: _builtins.int
     """The pair (restore epoch, log index of the creation) orders the incarnations of an account ID."""
@@ -331,6 +332,8 @@ class AccountRecord(_message.Message):
     """Changes to the account are rejected before this time. The native core does not know this
     field, and therefore leaves a frozen account to Python.
     """
+    highest_merged_thread: _builtins.int
+    """No thread above this number has been merged into another, which saves most replies a read."""
     @_builtins.property
     def attributes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attribute]:
         """Sorted by key. Keys are unique."""
@@ -361,10 +364,11 @@ class AccountRecord(_message.Message):
         kept_messages: _builtins.int = ...,
         disabled: _builtins.bool = ...,
         frozen_until_ms: _builtins.int = ...,
+        highest_merged_thread: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_ms", b"created_ms", "creation_index", b"creation_index", "disabled", b"disabled", "doomed_mailboxes", b"doomed_mailboxes", "format", b"format", "frozen_until_ms", b"frozen_until_ms", "kept_bytes", b"kept_bytes", "kept_messages", b"kept_messages", "last_uid_validity", b"last_uid_validity", "mailbox_count", b"mailbox_count", "modseq", b"modseq", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "object_modseq", b"object_modseq", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "restore_epoch", b"restore_epoch", "trim_due_ms", b"trim_due_ms", "trimmed_modseq", b"trimmed_modseq", "undelete_window_ms", b"undelete_window_ms", "used_bytes", b"used_bytes", "used_messages", b"used_messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes", b"attributes", "created_ms", b"created_ms", "creation_index", b"creation_index", "disabled", b"disabled", "doomed_mailboxes", b"doomed_mailboxes", "format", b"format", "frozen_until_ms", b"frozen_until_ms", "highest_merged_thread", b"highest_merged_thread", "kept_bytes", b"kept_bytes", "kept_messages", b"kept_messages", "last_uid_validity", b"last_uid_validity", "mailbox_count", b"mailbox_count", "modseq", b"modseq", "next_mailbox", b"next_mailbox", "next_message", b"next_message", "object_modseq", b"object_modseq", "quota_bytes", b"quota_bytes", "quota_messages", b"quota_messages", "restore_epoch", b"restore_epoch", "trim_due_ms", b"trim_due_ms", "trimmed_modseq", b"trimmed_modseq", "undelete_window_ms", b"undelete_window_ms", "used_bytes", b"used_bytes", "used_messages", b"used_messages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
