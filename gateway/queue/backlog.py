@@ -22,8 +22,8 @@ class EntryBacklog:
         self.drained.set()
 
     def put(self, ref: EntryRef) -> bool:
-        """Add an entry, and return False if there is no room for it."""
-        # The reserve keeps room for other accounts after one has filled the backlog.
+        """Add an entry, and return False if the backlog is full."""
+        # The reserve keeps capacity for other accounts after one has filled the backlog.
         limit = WAITING_MAX if ref.account_id in self._by_account else 2 * WAITING_MAX
         if self._size >= limit:
             return False

@@ -9,9 +9,11 @@ import ssl
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import uvloop
+from aiosmtplib.protocol import SMTPProtocol
 
 from host_certificates import write_certificate
 from mailraft.cluster.process.settings.gateway.relay import SmtpRelaySettings
@@ -79,6 +81,17 @@ def secure_relay(relay: ScriptedRelay, directory: Path, mode: str) -> SmtpRelay:
     return load_smtp_relay(settings)
 
 
+async def submit_and_disconnect(client: SmtpRelay) -> str:
+    """Send a message, and wait for the TLS shutdown, which must end before the event loop does."""
+    original = SMTPProtocol.connection_lost
+    with patch.object(SMTPProtocol, "connection_lost", autospec=True, side_effect=original) as lost:
+        try:
+            return await client.submit("mx", ENVELOPE, generate_chunks(), lambda: None)
+        finally:
+            loop = asyncio.get_running_loop()
+            await wait_until(lambda: any(c.args[0]._loop is loop for c in lost.call_args_list))
+
+
 @pytest.mark.parametrize("mode", ["starttls", "implicit_tls"])
 async def test_login_follows_a_verified_handshake(tmp_path: Path, mode: str) -> None:
     """The password goes only to a relay whose certificate has the right issuer and name."""
@@ -88,7 +101,7 @@ async def test_login_follows_a_verified_handshake(tmp_path: Path, mode: str) -> 
             with pytest.raises(ServiceAccessError, match="certificate verify failed"):
                 await wrong.check("mx")
         assert LOGIN not in relay.commands
-        submission = client.submit("mx", ENVELOPE, generate_chunks(), lambda: None)
+        submission = submit_and_disconnect(client)
         assert await asyncio.to_thread(uvloop.run, submission) == "250 queued"
         assert LOGIN in relay.commands
         assert relay.messages == [CHUNK * 8]
@@ -104,7 +117,7 @@ async def test_refused_access_is_temporary(tmp_path: Path, step: str, reply: str
         client = secure_relay(relay, tmp_path, "starttls")
         relay.replies = {step: [reply]}
         with pytest.raises(ServiceAccessError, match=reply[:3]) as caught:
-            await client.submit("mx", ENVELOPE, generate_chunks(), lambda: None)
+            await submit_and_disconnect(client)
         assert LOGIN not in str(caught.value)
         assert PASSWORD not in repr(client)
 
