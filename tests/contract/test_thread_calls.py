@@ -1,5 +1,7 @@
 """Tests the rows of threads, and opening, flagging and moving a thread, for owners and grantees."""
 
+from contextlib import closing
+
 import grpc
 import pytest
 
@@ -242,6 +244,9 @@ def test_hidden_mail_changes_no_response(desk):
         update = desk.update(first.state, desk.bob)
         results = [
             *desk.query(None, desk.bob).rows,
+            *desk.bob.query_messages(desk.name).rows,
+            *desk.bob.query_messages(desk.name, None).rows,
+            *desk.bob.query_messages(desk.name, only=flagged).rows,
             *desk.query(desk.inbox, desk.bob, only=flagged).rows,
             *(each for thread_id in ids for each in desk.open(thread_id, desk.bob).messages),
         ]
@@ -266,6 +271,20 @@ def test_hidden_mail_changes_no_response(desk):
     assert observe() == expected
     desk.mail.delete_mailbox(desk.name, desk.done, force=True)
     assert observe() == expected
+
+
+def test_a_hidden_merge_is_not_reported_to_a_watch(desk):
+    """A hidden message that joins two shared threads is no change of the shared mailbox."""
+    desk.grant(desk.inbox)
+    desk.grant(desk.done)
+    desk.add(desk.inbox, "a")
+    desk.add(desk.inbox, "b")
+    state = desk.query(desk.inbox, desk.bob).state
+    desk.add(desk.sent, "link", "a b")
+    desk.add(desk.done, "other")
+    with closing(desk.bob.watch({desk.name: state})) as events:
+        event = next(each.change for each in events if each.change.mailboxes)
+    assert [each.mailbox_id for each in event.mailboxes] == [desk.done]
 
 
 @pytest.mark.parametrize("removal", ["move", "expunge", "relabel"])

@@ -25,7 +25,7 @@ from mailraft.node.mailstore.queries import filters, queries
 from mailraft.node.mailstore.queries.deleted_mailboxes import decode_visible_message
 from mailraft.node.mailstore.queries.text_conditions import TextFilter, TextVerdicts
 from mailraft.node.mailstore.splits import ownership
-from mailraft.node.query_index import threads
+from mailraft.node.query_index import table_filter, threads
 from mailraft.node.query_index.account_index import AccountIndex
 from mailraft.node.query_index.cache import QueryCache
 from mailraft.node.query_index.partial_index import PartialIndex
@@ -38,7 +38,9 @@ from mailraft.node.services import convert
 from mailraft.node.services.base import HandlerCall
 from mailraft.node.services.read_levels import AccountReadView
 from mailraft.node.services.reading.text_matcher import TextMatcher
+from mailraft.node.services.rights.read_rules import MESSAGE_CONDITIONS
 from mailraft.node.services.time_slicing import PinnableView, ReadScheduler
+from mailraft.v1.search_pb2 import MessageFilter
 from mailraft.wire import errors
 from mailraft.wire.deadlines import RESUME_AT_KEY
 
@@ -124,8 +126,11 @@ class QueryRunner:
             return (yield from read(turn)) if is_current else None
 
         prefix, messages = account_key_prefix(account_id), snapshot.account.used_messages
+        mailboxes = _list_readable(snapshot)
+        if mailboxes is not None and definition is not None and _is_self_contained(definition):
+            mailboxes = None  # The account's own index is faster to load, because it has a file.
         try:
-            with self.cache.use(prefix, messages, definition, _list_readable(snapshot)) as index:
+            with self.cache.use(prefix, messages, definition, mailboxes) as index:
                 async with asyncio.timeout(call.deadline_s - call.node.now_s()):
                     while True:
                         async with self.cache.lock(index):
@@ -232,6 +237,14 @@ def _list_readable(snapshot: AccountReadView) -> frozenset[int] | None:
     if delegate is None or delegate.reads_everything:
         return None
     return delegate.list_readable_mailboxes()
+
+
+def _is_self_contained(definition: ListDefinition) -> bool:
+    """Return whether a list depends on nothing but the messages of the mailbox that it names."""
+    if definition.collapse or not definition.named_mailbox:
+        return False
+    message_filter = MessageFilter.FromString(definition.serialized_filter)
+    return MESSAGE_CONDITIONS.issuperset(table_filter.list_conditions(message_filter))
 
 
 def _get_incarnation(record: record_pb2.AccountRecord) -> tuple[int, int]:

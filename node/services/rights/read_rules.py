@@ -24,7 +24,7 @@ from mailraft.v1 import common_pb2, error_pb2, search_pb2
 from mailraft.wire import rights
 
 # Within one mailbox, these conditions depend on nothing but the message itself.
-_MESSAGE_CONDITIONS = frozenset(
+MESSAGE_CONDITIONS = frozenset(
     {
         *("has_keyword", "not_keyword", "deleted", "size_min_bytes", "size_below_bytes"),
         *("received", "saved", "sent", "header", "text", "has_attachment", "modseq_min", "ids"),
@@ -32,7 +32,7 @@ _MESSAGE_CONDITIONS = frozenset(
     }
 )
 # A query is evaluated in an index of the readable mailboxes, where these reveal nothing either.
-_QUERY_CONDITIONS = _MESSAGE_CONDITIONS | {
+_QUERY_CONDITIONS = MESSAGE_CONDITIONS | {
     *("in_other_than", "thread_id", "all_in_thread_have_keyword"),
     *("some_in_thread_have_keyword", "none_in_thread_have_keyword"),
 }
@@ -115,7 +115,7 @@ def _check_query_changes(scope: ReadScope, request: Any) -> None:
 
 
 def _check_filter(
-    scope: ReadScope, root: search_pb2.MessageFilter, allowed: frozenset[str] = _MESSAGE_CONDITIONS
+    scope: ReadScope, root: search_pb2.MessageFilter, allowed: frozenset[str] = MESSAGE_CONDITIONS
 ) -> None:
     if root.ByteSize() > filters.FILTER_MAX_BYTES:
         raise validate.bad_field_error("filter", f"exceeds {filters.FILTER_MAX_BYTES} bytes")
