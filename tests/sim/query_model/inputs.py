@@ -73,7 +73,8 @@ def _make_filter(rng, model, depth):
     if rng.random() < 0.15:
         return rng.choice(TEXT_FILTERS)
     sample = rng.choice([*model.messages, message_pb2.Message(memberships=[{}])])
-    inbox = model.mailboxes[model.find_role(common_pb2.MAILBOX_ROLE_INBOX)]
+    # A grantee may lack the INBOX.
+    inbox = model.mailboxes[model.find_role(common_pb2.MAILBOX_ROLE_INBOX) or min(model.mailboxes)]
     mailbox, keyword = rng.choice(list(model.mailboxes)), rng.choice(KEYWORDS)
     bound, size = (
         rng.choice(("from_ms", "below_ms")),

@@ -100,7 +100,7 @@ class AccountModel:
                 rows.append(query_pb2.QueryRow(position=len(rows), message=each))
             elif each.thread_id not in seen:
                 seen.add(each.thread_id)
-                thread = self._summarize(each.thread_id, ids)
+                thread = self._summarize(each.thread_id, ids, mailbox)
                 rows.append(query_pb2.QueryRow(position=len(rows), message=each, thread=thread))
         return rows
 
@@ -122,8 +122,17 @@ class AccountModel:
         """Return the current ID of a thread that was merged, and any other ID unchanged."""
         return self._current_ids.get(self.links.find(object_id), object_id)
 
-    def _summarize(self, thread_id, matching_ids):
+    def _summarize(self, thread_id, matching_ids, mailbox):
         members = sorted(self.threads[thread_id], key=lambda each: each.internal_time_ms)[::-1]
+        trash = self.find_role(common_pb2.MAILBOX_ROLE_TRASH)
+        if mailbox == trash:
+            members = [each for each in members if trash in list_mailbox_ids(each)]
+        else:
+            members = [
+                each
+                for each in members
+                if each.id in matching_ids or list_mailbox_ids(each) != {trash}
+            ]
         matching, senders = [each for each in members if each.id in matching_ids], {}
         for each in members:
             addresses = [a for a in each.derived.envelope.from_addrs if a.host or a.without_host]

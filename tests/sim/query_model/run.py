@@ -17,7 +17,8 @@ from pathlib import Path
 
 import grpc
 import pytest
-from tests.sim.query_model.scenario import DEADLINE_S, QueryScenario
+from tests.sim.query_model.scenario import DEADLINE_S
+from tests.sim.query_model.thread_scenario import ThreadScenario
 
 from mailraft.client import AsyncClient
 from mailraft.node.mailstore.accounts.account_change import account_key_prefix
@@ -63,7 +64,7 @@ async def run_scenario(directory: Path, seed: int, rounds: int, counts: Counter)
             await stack.enter_async_context(grpc.aio.insecure_channel(each)) for each in addresses
         ]
         await client.create_account(ACCOUNT)
-        scenario = QueryScenario(client, channels, ACCOUNT, seed, counts)
+        scenario = ThreadScenario(client, channels, ACCOUNT, seed, counts)
         for _ in range(rounds):
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(time_slicing, "READ_SHARE", 1)

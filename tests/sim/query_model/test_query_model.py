@@ -11,3 +11,4 @@ async def test_queries_agree_with_the_model(tmp_path):
     counts = Counter()
     await run_scenario(tmp_path, 1, 6, counts)
     assert counts["writes"] == 6 * STEPS
+    assert counts["grantee list changes"]
