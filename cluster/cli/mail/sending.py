@@ -161,7 +161,7 @@ async def sending_limits(
     The defaults are the cluster settings send_recipients_per_hour and send_recipients_per_day. A
     limit of 0 refuses all new mail. Mail that clients submit to Postfix is not counted.
 
-    Example: mailraft account sending-limits news@example.org --per-hour 20000 --per-day 50000
+    Example: mailraft account sending-limits alice --per-hour 5000
     """
     from mailraft.accounts.submissions import limits
     from mailraft.wire.submissions import LIMITS_DOCUMENT
