@@ -52,8 +52,8 @@ _WITH_ITEMS = ("DeliverMessages", "Execute", "Tunnel")
 _GATEWAY_RIGHTS = {
     "SendMessage": "`send_as`, and `i` in Sent; `r` for a reply or forward; `rte` for a draft",
     "SaveDraft": "`i` in Drafts; `r` for a reply or forward; `rte` to replace a draft",
-    "GetSubmission": "its own submissions; `r` in the whole account",
-    "ListSubmissions": "its own submissions; `r` in the whole account",
+    "GetSubmission": "its own submissions, or all with `r` in Sent",
+    "ListSubmissions": "its own submissions, or all with `r` in Sent",
     "CancelSubmission": "`send_as`",
     "ProvisionAccount": "refuses a principal",
     "ChangePassword": "owner",
