@@ -150,7 +150,7 @@ async def add_forward(
     parts = {each.part_id: each for each in (*media, *shown.attachments)}
     for part in parts.values():
         file = await load_part(mail, account_id, forward.message_id, part, outline.files)
-        if file.content_id not in used_ids:  # A mail program would hide an unused inline file.
+        if file.content_id not in used_ids:  # A mail client would hide an unused inline file.
             file = replace(file, content_id="")
         outline.files.append(file)
 

@@ -16,7 +16,7 @@ def test_each_prefix_yields_a_prefix() -> None:
 
 
 def test_streamed_content() -> None:
-    """Mail programs write indefinite lengths and segments. Encrypted data yields nothing."""
+    """Mail clients write indefinite lengths and segments. Encrypted data yields nothing."""
     data = bytes.fromhex(
         "3080 06092a864886f70d010702 a080 3080 020101 3100 3080 06092a864886f70d010701 a080"
         "2480 04026162 040163 0000 0000"
