@@ -77,12 +77,11 @@ class EventFilter:
 
     def matches_event(self, event: feed_pb2.FeedEvent) -> bool:
         """Return whether an event meets all conditions other than those on its account."""
-        conditions = (
-            (self._causes, event.cause),
-            (self._kinds, event.kind),
-            (self._types, event.type),
-        )
-        if any(allowed and value not in allowed for allowed, value in conditions):
+        if self._causes and event.cause not in self._causes:
+            return False
+        if self._kinds and event.kind not in self._kinds:
+            return False
+        if self._types and event.type not in self._types:
             return False
         return not self._roles or any(
             each.role in self._roles for each in (*event.mailboxes, *event.removed_from)

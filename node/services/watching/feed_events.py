@@ -19,17 +19,19 @@ def convert_record(record: FeedRecord) -> Iterator[pb.FeedEvent]:
     state = tokens.StateToken(record.restore_epoch, record.creation_index, record.modseq)
     encoded_state = tokens.encode_state(state)
     incarnation = tokens.encode_incarnation(*state.incarnation)
-    for changed in record.objects:
-        event = pb.FeedEvent(
-            account_id=record.account_id,
-            type=TYPES_BY_KIND[changed.object],
-            kind=change_pb2.ChangeKind.ValueType(changed.change),
-            mailboxes=map(_convert_mailbox, changed.mailboxes),
-            removed_from=map(_convert_mailbox, changed.removed_from),
-            time_ms=record.time_ms,
-            state=encoded_state,
-            incarnation=incarnation,
-        )
+    # Assignments and slices are several times faster than protobuf's constructors and iterators.
+    for changed in record.objects[:]:
+        event = pb.FeedEvent()
+        event.account_id = record.account_id
+        event.type = TYPES_BY_KIND[changed.object]
+        event.kind = change_pb2.ChangeKind.ValueType(changed.change)
+        event.time_ms = record.time_ms
+        event.state = encoded_state
+        event.incarnation = incarnation
+        for mailbox in changed.mailboxes[:]:
+            _fill_mailbox(event.mailboxes.add(), mailbox)
+        for mailbox in changed.removed_from[:]:
+            _fill_mailbox(event.removed_from.add(), mailbox)
         if changed.object == record_pb2.OBJECT_KIND_MESSAGE:
             event.message_id = tokens.format_message_id(changed.number)
             event.thread_id = tokens.format_thread_id(changed.thread)
@@ -60,8 +62,6 @@ def _choose_cause(record: FeedRecord, message: FeedObject) -> change_pb2.ChangeC
     return change_pb2.ChangeCause.ValueType(record.cause)
 
 
-def _convert_mailbox(record: FeedMailboxRecord) -> pb.FeedMailbox:
-    return pb.FeedMailbox(
-        mailbox_id=tokens.format_mailbox_id(record.mailbox),
-        role=common_pb2.MailboxRole.ValueType(record.role),
-    )
+def _fill_mailbox(mailbox: pb.FeedMailbox, record: FeedMailboxRecord) -> None:
+    mailbox.mailbox_id = tokens.format_mailbox_id(record.mailbox)
+    mailbox.role = common_pb2.MailboxRole.ValueType(record.role)

@@ -78,9 +78,8 @@ class FeedReader:
             name = record.account_id
             if compute_slot(name) in self._slots and self._filter.matches_account(name):
                 events += filter(self._filter.matches_event, convert_record(record))
-            items += sum(
-                1 + len(each.mailboxes) + len(each.removed_from) for each in record.objects
-            )
+            for each in record.objects[:]:
+                items += 1 + len(each.mailboxes) + len(each.removed_from)
             if items >= PAGE_ITEMS:
                 break
         return events

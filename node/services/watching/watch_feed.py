@@ -24,7 +24,7 @@ from mailraft.wire.slots import SLOTS
 CHECK_INTERVAL_S = 1.0
 CONFIRM_TIMEOUT_S = 3.0
 # A stream that has caught up pauses for this long, so that a busy shard sends few, large pages.
-BATCH_PAUSE_S = 0.02
+BATCH_PAUSE_S = 0.05
 
 
 class FeedHandler:
