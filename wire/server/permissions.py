@@ -162,5 +162,6 @@ def _make_denial(accepted: Permissions, action: str) -> errors.MethodNotAllowedE
     names = " or ".join(list_names(accepted))
     return errors.MethodNotAllowedError(
         f"the certificate needs the permission {names} to {action}: "
-        "issue one with `mailraft certs issue NAME --permissions LIST`"
+        "issue one with `mailraft certs issue NAME --permissions LIST`",
+        metadata={"permissions": ",".join(list_names(accepted))},
     )
