@@ -26,6 +26,13 @@ from mailraft.wire.derived_text import get_header_values
 
 SUBJECT_MAX_CHARS: Final = 2_000
 NAME_MAX_CHARS: Final = 150  # Even at four bytes each, these fit into one line.
+# Outlook translates the prefixes. "VS:" is omitted, because its meaning depends on the language.
+_PREFIX_SPELLINGS: Final = {
+    "Re:": re.compile(
+        r"(?:re|aw|sv|antw|odp|res|回复|答复)(?:\[\d+\])?\s?[:\uff1a]", re.IGNORECASE
+    ),
+    "Fwd:": re.compile(r"(?:fwd?|wg|tr|rv|enc|转发)\s?[:\uff1a]", re.IGNORECASE),
+}
 _CID_URL = re.compile(r"""cid:([^\s"'<>)]+)""", re.IGNORECASE)
 
 
@@ -71,7 +78,7 @@ def _link_to_original(outline: MessageOutline, original: Derived, prefix: str) -
     ancestors = original.references or envelope.in_reply_to
     outline.other_fields.append(header.format_references([*ancestors, envelope.message_id]))
     if not outline.subject:
-        has_prefix = envelope.subject.lower().startswith(prefix.lower())
+        has_prefix = _PREFIX_SPELLINGS[prefix].match(envelope.subject)
         outline.subject = envelope.subject if has_prefix else f"{prefix} {envelope.subject}"
 
 

@@ -15,6 +15,7 @@ from mailraft.mime.compose.header import (
     LINE_MAX_BYTES,
     MESSAGE_ID,
     ComposeError,
+    format_address,
     format_date,
     format_field,
     has_long_line,
@@ -28,6 +29,7 @@ RECIPIENTS_MAX: Final = 1_000
 AUTHORS_MAX: Final = 8
 _AUTHOR_FIELDS: Final = ("from", "sender", "resent-from", "resent-sender")
 _RECIPIENT_FIELDS: Final = ("to", "cc", "bcc")
+_MIME_FIELDS: Final = ("mime-version", "content-type", "content-transfer-encoding")
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,8 @@ def _prepare(
     if is_redated:
         header = submitted.remove_fields(header, ["date"])
     header = _add_missing(header, "From", authorship.address)
+    header = _qualify_author(header, authorship.address)
+    header = _declare_charset(header, body)
     header = _add_missing(header, "Date", format_date(authorship.time_s))
     authors = _list_authors(header)
     new_id = make_message_id(request.account_id, authorship.request_id, authors[0])
@@ -98,6 +102,32 @@ def _add_missing(header: bytes, name: str, value: str) -> bytes:
     if any(submitted.list_values(header, name)):
         return header
     return submitted.remove_fields(header, [name]) + format_field(name, value)
+
+
+def _qualify_author(header: bytes, own_address: str) -> bytes:
+    """Add the domain if From has only the account's own name (RFC 6409 section 4.2)."""
+    authors = submitted.list_addresses(header, "from")
+    own_name = MailAddress.parse(own_address).local_part
+    if [fold(each.address) for each in authors] != [fold(own_name)]:
+        return header
+    author = format_address(authors[0]._replace(address=own_address))
+    return submitted.remove_fields(header, ["from"]) + format_field("From", author)
+
+
+def _declare_charset(header: bytes, body: bytes) -> bytes:
+    """Label a UTF-8 body without MIME fields, which would count as ASCII (RFC 2045 section 5.2)."""
+    # A signature can cover the absence of a field.
+    if any(submitted.list_values(header, each) for each in (*_MIME_FIELDS, "dkim-signature")):
+        return header
+    if body.isascii():
+        return header
+    try:
+        body.decode()
+    except UnicodeDecodeError:
+        return header  # The reader's guess is better than a wrong label.
+    header += format_field("MIME-Version", "1.0")
+    header += format_field("Content-Type", "text/plain; charset=utf-8")
+    return header + format_field("Content-Transfer-Encoding", "8bit")
 
 
 def _parse_message_id(header: bytes) -> str:

@@ -132,6 +132,10 @@ def format_mime_field(name: str, value: str, parameters: Mapping[str, str]) -> b
 def _format_parameter(key: str, text: str) -> list[str]:
     if not _needs_encoding(text):
         return [f"{key}={_quote_string(text)}"]
+    if key == "name":
+        # Readers without RFC 2231 expect encoded words here. All others prefer `filename`.
+        words = encode_all_as_words(text).replace(" ", "\r\n ")
+        return [f'{key}="{words}"']
     sections = ["utf-8''"]
     for character in text:  # Some readers decode each section alone, so characters stay whole.
         if len(sections[-1]) > _SECTION_CHARS:

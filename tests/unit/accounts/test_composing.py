@@ -96,6 +96,15 @@ async def test_the_longest_values() -> None:
     assert next(message.iter_attachments()).get_filename() == "😀" * 255
 
 
+async def test_a_file_name_for_readers_without_rfc_2231() -> None:
+    """Content-Type repeats the name in encoded words."""
+    name = "基础教程" * 10 + ".txt"
+    message = await build(attachments=[{"name": name, "data": b""}])
+    [file] = message.iter_attachments()
+    assert 'name="=?utf-8?' in dict(file.raw_items())["Content-Type"]
+    assert file.get_param("name") == name
+
+
 async def test_structure() -> None:
     """Inline images belong to the HTML, and types follow from names."""
     files = [
@@ -164,6 +173,20 @@ async def test_reply(mail: AsyncClient) -> None:
     assert (message["In-Reply-To"], message["References"]) == ("<2@x>", "<1@x> <2@x>")
     assert read_text(message) == "Fixed.\n\nJürgen <j@example.net> wrote:\n> It is <broken>.\n"
     assert "&lt;broken&gt;" in read_text(message, "html")
+
+
+async def test_subject_prefixes_do_not_accumulate(mail: AsyncClient) -> None:
+    """A prefix with the same meaning is recognized in other spellings and languages."""
+    for kind, subject, expected in (
+        ("reply", "AW: a", "AW: a"),
+        ("reply", "RE : a", "RE : a"),
+        ("reply", "FW: a", "Re: FW: a"),
+        ("reply", "Result: a", "Re: Result: a"),
+        ("forward", "FW: a", "FW: a"),
+    ):
+        message_id = await store(mail, f"From: a@x\r\nSubject: {subject}\r\n\r\n".encode())
+        message = await build(mail, **{kind: {"message_id": message_id}})
+        assert message["Subject"] == expected
 
 
 async def test_the_recipient_of_a_reply(mail: AsyncClient) -> None:
