@@ -14,7 +14,7 @@ from mailraft.internal.v1 import command_pb2, feed_pb2, record_pb2
 from mailraft.node.common.interfaces import View
 from mailraft.node.engine import keys
 from mailraft.node.mailstore import rules
-from mailraft.node.mailstore.clock.jumps import ClockJumps
+from mailraft.node.mailstore.clock.jumps import ClockJumps, read_history
 from mailraft.node.mailstore.transaction import CommandContext, Transaction
 
 
@@ -65,9 +65,18 @@ def trim(txn: Transaction, clock: record_pb2.ClockRecord) -> None:
         return
     first, _ = next(scan(txn, 0, end), (end, None))
     cutoff_ms = ClockJumps.read(txn, clock.clock_ms).compute_cutoff_ms(rules.CHANGES_KEPT_MS)
+    history = read_history(txn)
+
+    def estimate_time_ms(sequence: int) -> int:
+        # The repair after a rewind cannot redate these records, because cursors hold their times.
+        time_ms = read_time_ms(txn, sequence) or 0
+        if history is not None and time_ms > clock.clock_ms:
+            return history.rewound_to_ms
+        return time_ms
+
     # Times can descend after a rewind. The search still ends directly after an expired record, and
     # all records before that one were written earlier.
-    count = bisect_left(range(first, end), cutoff_ms, key=lambda each: read_time_ms(txn, each) or 0)
+    count = bisect_left(range(first, end), cutoff_ms, key=estimate_time_ms)
     if count:
         txn.delete_range(keys.feed_record(first), keys.feed_record(first + count))
 

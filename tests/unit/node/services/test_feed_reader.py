@@ -9,7 +9,7 @@ from mailbox_driver import DAY_MS, CreateAccount
 from mailraft.internal.v1.command_pb2 import Append, Command
 from mailraft.node.common.interfaces import Proposal
 from mailraft.node.engine import keys
-from mailraft.node.mailstore import feed_records
+from mailraft.node.mailstore import feed_records, rules
 from mailraft.node.services.watching import feed_reader
 from mailraft.node.services.writing import append
 from mailraft.v1.change_pb2 import CHANGE_CAUSE_SENT
@@ -90,6 +90,20 @@ def test_only_positions_before_expired_changes_are_refused(is_jump):
         open_reader(shard, stalled.encode_position())
     with pytest.raises(errors.StateTooOldError, match="expired"):
         stalled.read_page(shard.view)
+
+
+def test_changes_with_a_wrong_date_expire_after_a_rewind(monkeypatch):
+    """They are kept for the full period from the rewind, and not until the wrong date."""
+    monkeypatch.setattr(rules, "CLOCK_JUMP_MS", 40 * DAY_MS)
+    shard = start_shard()
+    correct_ms = shard.now_ms
+    shard.now_ms += 3_650 * DAY_MS
+    shard.run(*map(CreateAccount, ("ann", "bob")))
+    rewind = Command(time_ms=correct_ms, adjust_clock={"rewind_from_ms": shard.now_ms})
+    shard.propose(Proposal(rewind))
+    for days, expected in ((30, 2), (32, 0)):
+        shard.propose(Proposal(Command(time_ms=correct_ms + days * DAY_MS, adjust_clock={})))
+        assert len(list(feed_records.scan(shard.view, 0, keys.INDEX_END))) == expected
 
 
 @pytest.mark.parametrize(
