@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from backed_up_shard import CLUSTER
+from backed_up_shard import CLUSTER, delivery
 from mailraft.cluster.backup import layout
 from mailraft.cluster.backup.create import create
 from mailraft.cluster.backup.format import envelope
@@ -26,6 +26,10 @@ from mailraft.cluster.backup.verify import verify
 from mailraft.internal.v1 import command_pb2
 from mailraft.node.admin import backup as backup_service
 from mailraft.node.engine import keys
+from mailraft.node.mailstore import feed_records
+from mailraft.node.mailstore.accounts.account_change import account_key_prefix
+from mailraft.node.mailstore.maintenance import task_queue
+from mailraft.node.mailstore.messages import thread_merges
 from mailraft.wire import errors
 from mailraft.wire.slots import SLOTS, compute_slot
 from splitting import MIDDLE, choose_names
@@ -301,3 +305,56 @@ async def test_a_child_is_archived_before_the_backlog_of_its_parent(
     assert site.restore() == site.model
     assert site.reasons == [BEGIN]
     assert verify(site.store, CLUSTER).problems == []
+
+
+def deliver_reply(site, name, thread_keys):
+    """Deliver a message with the given thread keys to an account of the first shard."""
+    raw = b"Subject: reply\r\n\r\n"
+    command = delivery(name, raw, 0)
+    command.merge_threads = True
+    command.deliver.thread_keys[:] = thread_keys
+    site.execute(1, command, raw=raw)
+
+
+def step_merges(site):
+    """Move one message of each pending merge in each shard, and return whether there was any."""
+    has_stepped = False
+    for shard in site.map.shards:
+        for name in (LOW, HIGH):
+            view = site.engine.view(shard.id)
+            if command := task_queue.next_merging_command(view, account_key_prefix(name)):
+                command.step_messages = 1
+                site.execute(shard.id, command)
+                has_stepped = True
+    return has_stepped
+
+
+async def test_a_merge_continues_through_a_split_and_a_replay(site, monkeypatch):
+    """Each side finishes its merge and records each move once, and so does the replayed log."""
+    monkeypatch.setattr(thread_merges, "WORK_PER_ENTRY_MAX", 4)
+    site.execute(1, command_pb2.Command(start_feed={"feed_id": 7}))
+    for name in (LOW, HIGH):
+        for key in (1, 2) * 8:
+            deliver_reply(site, name, [key])
+    deliver_reply(site, LOW, [1, 2])
+    stream = await site.start_stream()
+    deliver_reply(site, HIGH, [1, 2])
+    for _ in site.split(MIDDLE):
+        assert step_merges(site)
+    while step_merges(site):
+        await stream.step()
+    await stream.step()
+    for group, name in ((1, LOW), (2, HIGH)):
+        owner = SlotOwner(compute_slot(name))
+        for on_demand in (False, True):
+            with reconstruct_shard(site.store, CLUSTER, owner, None, on_demand=on_demand) as shard:
+                assert shard.position == site.engine.applied(group)
+                assert [each.thread for each in read_account(shard, name).messages[1:]] == [2] * 17
+        moved = [
+            each.number
+            for _, record in feed_records.scan(site.engine.view(group), 0, keys.INDEX_END)
+            for each in record.objects
+            if record.account_id == name and each.previous_thread
+        ]
+        assert moved == list(range(3, 18, 2))
+    assert site.reasons == [BEGIN]
