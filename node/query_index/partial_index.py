@@ -13,10 +13,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from mailraft.internal.v1 import record_pb2
+from mailraft.node.mailstore.messages.threads import compute_keys
 from mailraft.node.mailstore.queries.deleted_mailboxes import ClearingMailboxes
 from mailraft.node.query_index.account_index import AccountIndex, TableProgress
 from mailraft.node.query_index.table import NUMBER_MAX, Column, QueryTable, Rows
 from mailraft.node.search_index.history import PinnedAccount
+from mailraft.v1.message_pb2 import Derived
 
 _LINK = np.dtype([("number", "<i8"), ("key", "<u8")])  # One thread key of one message.
 
@@ -111,8 +113,13 @@ class PartialIndex(AccountIndex):
 
 
 def list_thread_keys(record: record_pb2.MessageRecord) -> list[int]:
-    """Return the thread keys of a message. One without any shares a key with its duplicates."""
-    return record.thread_keys[:] or [record.original_message or record.message]
+    """Return the thread keys in a message's header, or else a key that its duplicates share.
+
+    The stored keys can include the thread reference of a rename, a restore or an import, which also
+    connects the messages that only hidden mail has linked.
+    """
+    header_keys = compute_keys(Derived.FromString(record.derived))
+    return header_keys or [record.original_message or record.message]
 
 
 def _find_roots(count: int, sources: Rows, targets: Rows) -> Rows:

@@ -273,6 +273,35 @@ def test_hidden_mail_changes_no_response(desk):
     assert observe() == expected
 
 
+@pytest.mark.parametrize("copies", [1, 2], ids=["shared thread moves", "hidden thread moves"])
+def test_a_reply_does_not_reveal_a_hidden_message_id(desk, copies):
+    """Neither MODSEQs nor the pages of ListChanges show whether a reply has caused a merge."""
+
+    def observe(account, guess):
+        account.add(account.done, "secret")
+        account.grant(account.inbox)
+        for _ in range(copies):
+            account.add(account.inbox, "a")
+        state = account.query(account.inbox, account.bob).state
+        account.add(account.inbox, "b", f"a {guess}")
+        page = account.bob.list_changes(account.name, state, page_size=1)
+        position = tokens.decode_state(page.new_state).position
+        modseqs = [each.modseq for each in account.bob.list_messages(account.name).messages]
+        return modseqs, list(page.changes), position
+
+    assert observe(desk, "secret") == observe(HelpDesk(desk.mail), "unknown")
+
+
+def test_a_thread_reference_does_not_reveal_a_hidden_link(desk):
+    """A rename gives one reference to a whole thread, even if only hidden mail connects it."""
+    headers = (b"Message-ID: <a@x>", b"Message-ID: <b@x>", b"Subject: no ID")
+    copies = [NewMessage(each + b"\r\n\r\n", thread_reference="t@x") for each in headers]
+    desk.mail.append(desk.name, copies)
+    desk.grant(desk.inbox)
+    assert desk.query(desk.inbox).total == 1
+    assert desk.query(desk.inbox, desk.bob).total == 3
+
+
 def test_a_hidden_merge_is_not_reported_to_a_watch(desk):
     """A hidden message that joins two shared threads is no change of the shared mailbox."""
     desk.grant(desk.inbox)

@@ -171,8 +171,12 @@ class AccountChange:
         self._removals.setdefault(message, []).append(mailbox)
 
     def record_thread_changed(self, message: record_pb2.MessageRecord, previous: int) -> None:
-        """Record that a merge has moved a message from the thread `previous` to its current one."""
-        self.record_message_updated(message)
+        """Record that a merge has moved a message from the thread `previous` to its current one.
+
+        The message keeps its MODSEQ. A new one would fail conditional writes, make a restore assume
+        a change by the user, and show a delegate that hidden mail has a certain Message-ID.
+        """
+        self.record_updated(_MESSAGE, message.message)
         change, _ = self._changes[_MESSAGE, message.message]
         self._changes[_MESSAGE, message.message] = change, message.thread
         if change == _UPDATED:

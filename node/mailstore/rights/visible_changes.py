@@ -58,6 +58,24 @@ class VisibleChanges:
         )
         return [self._translate_change(each, effects) for each in record.changes]
 
+    def translate_for_paging(
+        self, modseq: int, record: record_pb2.ChangeRecord
+    ) -> Sequence[record_pb2.ObjectChange | None]:
+        """Return the translated changes in an order and at positions that show no merge of threads.
+
+        A page can end within the result, so the positions depend only on the record and the rights.
+        """
+        messages = []
+        mailboxes = {}
+        for stored, shown in zip(record.changes, self.translate(modseq, record), strict=True):
+            if stored.object == _MESSAGE and not stored.previous_thread:
+                messages.append(shown)
+            elif stored.object == _MAILBOX and self._delegate.can_see(stored.number):
+                mailboxes[stored.number] = shown
+        ordered = [*messages, *(mailboxes[each] for each in sorted(mailboxes))]
+        # The other changes must still count towards the limit of a scan.
+        return ordered + [None] * (len(record.changes) - len(ordered))
+
     def read_departed(self, number: int) -> record_pb2.MessageRecord:
         """Return a message that was moved away or expunged, or raise STATE_TOO_OLD."""
         if stored := self._view.get(keys.message_record(self._prefix, number)):
@@ -72,7 +90,7 @@ class VisibleChanges:
     ) -> record_pb2.ObjectChange | None:
         if change.object == _MAILBOX:
             return change if self._shows_mailbox(change, effects.modseq) else None
-        if change.object != _MESSAGE or not effects.has_readable_mailbox:
+        if change.object != _MESSAGE or change.previous_thread or not effects.has_readable_mailbox:
             return None
         stored = self._view.get(keys.message_record(self._prefix, change.number))
         message = record_pb2.MessageRecord.FromString(stored or b"")

@@ -51,7 +51,7 @@ async def ListChanges(request: pb.ListChangesRequest, call: HandlerCall) -> pb.L
         to_position(since),
         kinds,
         validate.resolve_page_size(request.page_size),
-        None if visible is None else visible.translate,
+        None if visible is None else visible.translate_for_paging,
     )
     formatters = _make_id_formatters(request.account_id)
     response = pb.ListChangesResponse(

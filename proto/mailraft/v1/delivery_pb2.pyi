@@ -438,7 +438,8 @@ class AppendItem(_message.Message):
     thread_reference: _builtins.str
     """A Message-ID without angle brackets. The message is threaded as if its References included it,
     so messages with the same value are in one thread. It is meant for copying a conversation from
-    which messages are missing. Ignored below feature level 6.
+    which messages are missing. Ignored below feature level 6, and in the threads that the grantee
+    of single mailboxes sees.
     """
     @_builtins.property
     def content(self) -> Global___Content: ...

@@ -130,8 +130,8 @@ class Message(_message.Message):
     internal_time_ms: _builtins.int
     """The time at which the message was received (INTERNALDATE in IMAP, receivedAt in JMAP)."""
     created_modseq: _builtins.int
-    """The MODSEQ of the delivery, and the MODSEQ of the last change to the keywords, memberships
-    or thread (RFC 7162). Both are below 2^63.
+    """The MODSEQ of the delivery, and the MODSEQ of the last change to the keywords or memberships
+    (RFC 7162). Both are below 2^63.
     """
     modseq: _builtins.int
     header: _builtins.bytes

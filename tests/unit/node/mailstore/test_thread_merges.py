@@ -120,7 +120,7 @@ def test_the_smaller_thread_moves(store):
     messages = store.read_messages()
     assert [each.thread for each in messages] == [2, 2, 2, 2]
     assert [each.original_thread for each in messages] == [1, 0, 0, 0]
-    assert messages[0].memberships[0].modseq == messages[0].created_modseq < messages[0].modseq
+    assert messages[0].memberships[0].modseq == messages[0].created_modseq == messages[0].modseq
 
 
 def test_earlier_levels_do_not_merge(store):

@@ -49,6 +49,17 @@ async def test_a_cached_page_of_another_mailbox_follows(node):
     assert (listed.thread_id, listed.original_thread_id) == (first.thread_id, second.thread_id)
 
 
+async def test_a_merge_fails_no_conditional_write(node):
+    """Only a change to the keywords or the memberships conflicts with `unchanged_since`."""
+    _, second = await node.mail.append(ACCOUNT, [make_reply("a"), make_reply("b")])
+    modseq = second.memberships[0].modseq
+    await node.append([make_reply("cab")])
+    result = await node.mail.modify_keywords(
+        ACCOUNT, [second.message_id], add=["$seen"], unchanged_since=modseq
+    )
+    assert len(result.changed) == 1
+
+
 async def test_an_append_returns_the_final_threads(node):
     """A thread that exists only within one append is never shown."""
     appended = await node.mail.append(ACCOUNT, [make_reply(each) for each in ("a", "b", "cab")])
