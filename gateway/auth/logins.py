@@ -203,12 +203,12 @@ class _Progress:
 
     @property
     def logged_peer(self) -> str:
-        """The client in the logs. fail2ban must not ban an address that one tenant has claimed."""
+        """The client in the logs. fail2ban must not ban an address that a service has stated."""
         if self.service is None:
             return self.peer
         if not self.peer:
             return self.service.name
-        return f"{self.service.name} for {self.peer}" if self.scope.is_limited else self.peer
+        return f"{self.service.name} for {self.peer}"
 
 
 class LoginManager:
