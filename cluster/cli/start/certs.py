@@ -210,8 +210,16 @@ def _print_created(directory: Path, created: list[str], output: Output, *, dry_r
 
 
 @app.command("list")
-def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Output.TABLE) -> None:
+def list_(
+    folder: DirectoryOption = DEFAULT_DIRECTORY,
+    permissions: Annotated[
+        bool, typer.Option("--permissions", help="Show what each service and operator may do.")
+    ] = False,
+    output: OutputOption = Output.TABLE,
+) -> None:
     """List the certificates, their limits and the days until they expire.
+
+    The default hosts are localhost, mailraft, 127.0.0.1 and ::1.
 
     Example: mailraft certs list --dir certs
     """
@@ -232,6 +240,14 @@ def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Ou
         }
         for each in certificates
     ]
+    if permissions:
+        granted = [
+            (each.name, each.role, ",".join(each.permissions) or "all but send")
+            for each in certificates
+            if parse_role(each.role) in (Role.SERVICE, Role.OPERATOR)
+        ]
+        emit(output, documents, ("NAME", "ROLE", "PERMISSIONS"), granted)
+        return
     rows = [
         (
             each.name,
@@ -240,14 +256,15 @@ def list_(folder: DirectoryOption = DEFAULT_DIRECTORY, output: OutputOption = Ou
             each.sha256[:16],
             ",".join((*each.accounts, *(f"@{domain}" for domain in each.domains)))
             or "all" * (each.role in (Role.SERVICE, Role.GATEWAY, Role.WEB)),
-            ",".join(each.hosts),
-            ",".join(each.permissions),
+            _format_hosts(each.hosts),
         )
         for each in certificates
     ]
-    emit(
-        output,
-        documents,
-        ("NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS", "PERMISSIONS"),
-        rows,
-    )
+    emit(output, documents, ("NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"), rows)
+
+
+def _format_hosts(hosts: tuple[str, ...]) -> str:
+    """Abbreviate the hosts that nearly every certificate has, so that the table fits a terminal."""
+    if not set(hosts).issuperset(authority.DEFAULT_HOSTS):
+        return ",".join(hosts)
+    return ",".join(("(default)", *(each for each in hosts if each not in authority.DEFAULT_HOSTS)))

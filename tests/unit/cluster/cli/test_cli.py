@@ -244,6 +244,10 @@ def test_certificates_are_created_and_listed(tmp_path: Path) -> None:
     assert all(each["days_left"] > 300 for each in listed)
     table = _run("certs", "list").output.splitlines()
     assert table[0].split() == ["NAME", "ROLE", "DAYS", "SHA256", "ACCOUNTS", "HOSTS"]
+    assert max(map(len, table)) <= 80
+    _run("certs", "issue", "desk", "--permissions", "send,read")
+    table = _run("certs", "list", "--permissions").output.splitlines()
+    assert table[-1].split() == ["desk", "service", "read,send"]
 
 
 def test_rotation_preserves_a_short_lifetime() -> None:
