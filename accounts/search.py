@@ -27,6 +27,7 @@ from mailraft.wire import errors, limits
 from mailraft.wire.name_search import (
     DOMAINS_MAX,
     USAGE_VALUE_MAX,
+    WEB_ACCOUNT,
     fold_text,
     get_domain,
     get_searched_text,
@@ -167,8 +168,19 @@ async def sum_storage(client: AsyncClient, domains: Collection[str]) -> StorageT
     )
 
 
-async def find_holders(client: AsyncClient, user: str) -> list[DirectoryEntry]:
-    """Return the aliases and forwarding accounts that may have a target for a folded user name."""
+async def require_unlimited_scope(client: AsyncClient) -> None:
+    """Raise AccountNotAllowedError if lists omit the names outside the certificate's scope."""
+    with contextlib.suppress(errors.AccountNotFoundError):
+        await client.get_account(WEB_ACCOUNT, consistency=Consistency.SESSION)
+
+
+async def find_holders(
+    client: AsyncClient, user: str, domains: Collection[str] = ()
+) -> list[DirectoryEntry]:
+    """Return the aliases and forwarding accounts that may have a target for a folded user name.
+
+    If there are `domains`, targets in other domains may be ignored.
+    """
 
     async def read(name: str) -> DirectoryEntry:
         with contextlib.suppress(errors.AliasNotFoundError):
@@ -179,7 +191,12 @@ async def find_holders(client: AsyncClient, user: str) -> list[DirectoryEntry]:
     holders, after = list[DirectoryEntry](), ""
     while True:
         page = await search_names(
-            client, (USER, TEAM, ALIAS), after=after, limit=limits.PAGE_SIZE_MAX, target_user=user
+            client,
+            (USER, TEAM, ALIAS),
+            after=after,
+            limit=limits.PAGE_SIZE_MAX,
+            target_user=user,
+            target_domains=domains if len(domains) <= DOMAINS_MAX else (),
         )
         holders += (await _read_items(page, read)).items
         if not (after := page.next_after):
@@ -204,6 +221,7 @@ async def search_names(
     after: str = "",
     limit: int = 50,
     target_user: str | None = None,
+    target_domains: Collection[str] = (),
 ) -> NamePage[str]:
     """Return the matching names of all shards, or raise the error of a shard that is unreadable."""
     if not 1 <= limit <= limits.PAGE_SIZE_MAX:
@@ -218,6 +236,7 @@ async def search_names(
         after=after,
         limit=limit,
         target_user=target_user,
+        target_domains=target_domains,
     )
     responses = await _query_all_shards(client, search)
     merged = heapq.merge(*(each.names for each in responses), key=get_sort_key)

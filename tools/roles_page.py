@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mailraft.wire import errors, method_policies, principals
-from mailraft.wire.server import account_scope, permissions
+from mailraft.wire.server import permissions
 from mailraft.wire.server.access import TABLE, Role
 from mailraft.wire.server.permissions import Permission
 
@@ -38,7 +38,6 @@ The column `scope` is for a certificate with `--domains` or `--accounts`:
 - account: The account and the principal of the request must be in the scope.
 - items: Each recipient, batch item or tunneled call is checked separately.
 - confined: The call covers only the names in the scope.
-- list: The same, but a certificate that has nothing but `--accounts` is denied.
 - open, denied: The call is allowed, or denied, whatever the scope.
 
 The column `rights` has the [rights of RFC 4314](../api.md#act-for-a-user) that a principal other
@@ -95,8 +94,8 @@ def describe_scope(method: method_policies.DeclaredMethod) -> str:
     descriptor = method.descriptor
     if descriptor.name in _WITH_ITEMS:
         return "items"
-    if descriptor.input_type.name in account_scope.CLOSED_TO_PLAIN_PATTERNS:
-        return "list"
+    if descriptor.name == "LookUpName":
+        return "confined"
     if "account_id" in descriptor.input_type.fields_by_name or descriptor.client_streaming:
         return "account"
     if method.policy.applies_scope:

@@ -78,7 +78,7 @@ class NewNameCheck:
             try:
                 return await self._describe(entry, self._references or await self._load(entry))
             except errors.PermissionDeniedError:
-                cause = ", because this certificate may not list them"
+                cause = ", because this certificate may not list them all"
             except errors.MailraftError as error:
                 cause = f": {error}"
             except TimeoutError:
@@ -88,6 +88,9 @@ class NewNameCheck:
 
     async def _load(self, entry: DirectoryEntry) -> AliasReferences:
         """Add the related names to the directory, and return the related alias targets."""
+        if not self._searches:
+            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                await search.require_unlimited_scope(self._client)
         self._searches += 1
         if self._searches <= SEARCHED_NAMES_MAX:
             # A server before 0.6.0 cannot search, and a gateway's certificate may only list.

@@ -85,6 +85,7 @@ class AliasReferences:
     @classmethod
     async def load(cls, client: AsyncClient, domains: Domains = ()) -> Self:
         """Read all aliases and accounts. Raises MailraftError."""
+        await search.require_unlimited_scope(client)
         entries = []
         used = set()
         # Most accounts contribute only their domain, so a server need not hold them in memory.
@@ -102,6 +103,7 @@ class AliasReferences:
 
         With `nested`, each alias that is found costs another search of all shards.
         """
+        await search.require_unlimited_scope(client)
         domains = add_local_domains(domains, ())
         fold_user = domains.delimiter.fold_user
         holders: dict[str, DirectoryEntry] = {}

@@ -11,7 +11,7 @@ from mailraft.wire import errors
 async def load_references(
     client: AsyncClient, domains: Domains = (), *, name: str = "", deleting: str = ""
 ) -> tuple[AliasReferences, list[str]]:
-    """Return all alias targets, or none and a warning if the certificate may not list aliases.
+    """Return all alias targets, or none and a warning if the certificate cannot list them all.
 
     With `name`, only the targets that may lead directly to that account or alias are returned.
     With `deleting`, those that concern the deletion of that account are returned.
@@ -23,7 +23,7 @@ async def load_references(
             return await AliasReferences.load_for_name(client, name, domains), []
         return await AliasReferences.load(client, domains), []
     except errors.PermissionDeniedError:
-        warning = "aliases were not checked, because this certificate may not list them"
+        warning = "aliases were not checked, because this certificate may not list them all"
         return AliasReferences(client, (), domains), [warning]
 
 

@@ -25,7 +25,7 @@ from mailraft.common.concurrency import run_concurrently
 from mailraft.v1.common_pb2 import Principal
 from mailraft.v1.identity_pb2 import ReceivedShare, User
 from mailraft.wire.addresses import MailAddress, ascii_domain, fold
-from mailraft.wire.name_search import SUBSTITUTE_DOMAIN, is_hidden
+from mailraft.wire.name_search import SUBSTITUTE_DOMAIN, get_domain, is_hidden
 from mailraft.wire.server.account_scope import AccountScope
 
 STEP_TIMEOUT_S = 3.0
@@ -140,12 +140,24 @@ class ProfileReader:
         reached = [owner_id]
         for name in reached:  # The list grows while nested aliases are found.
             local_part = self._resolver.delimiter.fold_user(name)
-            for holder in await search.find_holders(self._search_client, local_part):
+            domains = self._list_target_domains(name)
+            for holder in await search.find_holders(self._search_client, local_part, domains):
                 if holder.name not in reached and await self._leads_to(holder, name):
                     reached.append(holder.name)
                     await self._add_name(owner_id, holder.name)
             if len(reached) > ADDRESSES_MAX:
                 raise errors.LimitReachedError("the account has too many aliases")
+
+    def _list_target_domains(self, name: str) -> list[str]:
+        """Return the domains in which an alias target can refer to a name, or none if any can.
+
+        The login of `info@example.org` must not read the aliases for `info` of every other domain.
+        """
+        domain = get_domain(name)
+        if not domain:
+            return []
+        records = self._resolver.table.records.values()
+        return ["", domain, *(each.name for each in records if each.alias_of == domain)]
 
     async def _leads_to(self, holder: DirectoryEntry, name: str) -> bool:
         local_part, domain = MailAddress.parse(holder.name)

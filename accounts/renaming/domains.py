@@ -37,6 +37,7 @@ from mailraft.accounts.renaming.intents import (
 )
 from mailraft.accounts.renaming.protocol import AccountRename
 from mailraft.accounts.renaming.settings import check_operator
+from mailraft.accounts.search import require_unlimited_scope
 from mailraft.client import AsyncClient
 from mailraft.common.concurrency import run_concurrently
 from mailraft.common.errors import SettingsError
@@ -324,6 +325,7 @@ async def _load_plan(client: AsyncClient, old: str, new: str) -> DomainPlan:
     old, new = ascii_domain(old), ascii_domain(new)
     if old == new:
         raise SettingsError("the old and the new domain are the same")
+    await require_unlimited_scope(client)
     return DomainPlan(old, new, await list_entries(client))
 
 

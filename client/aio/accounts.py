@@ -101,6 +101,7 @@ class AccountCalls(ClientBase):
         after: str = "",
         limit: int = 0,
         target_user: str | None = None,
+        target_domains: Collection[str] = (),
         usage: account_pb2.UsageQuery | None = None,
         **args: Unpack[ReadArgs],
     ) -> account_pb2.SearchNamesResponse:
@@ -118,6 +119,7 @@ class AccountCalls(ClientBase):
             after=after,
             limit=limit,
             target_user=target_user,
+            target_domains=target_domains,
             usage=usage,
         )
         response: account_pb2.SearchNamesResponse = await self._send(

@@ -104,6 +104,7 @@ class AccountCalls(ClientBase):
         after: str = "",
         limit: int = 0,
         target_user: str | None = None,
+        target_domains: Collection[str] = (),
         usage: account_pb2.UsageQuery | None = None,
         **args: Unpack[ReadArgs],
     ) -> account_pb2.SearchNamesResponse:
@@ -121,6 +122,7 @@ class AccountCalls(ClientBase):
             after=after,
             limit=limit,
             target_user=target_user,
+            target_domains=target_domains,
             usage=usage,
         )
         response: account_pb2.SearchNamesResponse = self._send(request, self._get_deadline_s(args))

@@ -59,10 +59,12 @@ class ShardNames:
         wanted = ((kind, scope) for kind in kinds for scope in scopes)
         return [self._lists[each] for each in wanted if each in self._lists]
 
-    def find_holders(self, kinds: Collection[int], user: str, after: str) -> Iterator[str]:
+    def find_holders(
+        self, kinds: Collection[int], user: str, after: str, domains: Collection[str] = ()
+    ) -> Iterator[str]:
         """Yield the names that follow `after` and may have a target for a user, in order."""
         after_key = name_search.get_sort_key(after)
-        for key in sorted(map(name_search.get_sort_key, self._holders.find(user))):
+        for key in sorted(map(name_search.get_sort_key, self._holders.find(user, domains))):
             if key > after_key and self._kinds[key[1]] in kinds:
                 yield key[1]
 

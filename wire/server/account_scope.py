@@ -45,16 +45,6 @@ _ACCOUNT_INDEPENDENT_PATHS = frozenset(
 )
 # The handlers of these RPCs confine the call to the caller's scope.
 SCOPED_PATHS = frozenset(path for path, method in _METHODS.items() if method.policy.applies_scope)
-# Release 0.6.0 denied these requests to a certificate with patterns, which must gain no rights.
-CLOSED_TO_PLAIN_PATTERNS = frozenset(
-    {
-        "ListAccountsRequest",
-        "ListAliasesRequest",
-        "LookUpNameRequest",
-        "SearchNamesRequest",
-        "WatchShardRequest",
-    }
-)
 # This table maps each request field of a batch item to the path of the corresponding RPC.
 BATCH_ITEM_PATHS = {
     field.name: path
@@ -198,13 +188,8 @@ def _check(method: str, request: Any, accounts: AccountScope, granted: Permissio
     permissions.check_request(granted, request)
     if not accounts.is_limited:
         return
-    if not (accounts.domains or granted) and request.DESCRIPTOR.name in CLOSED_TO_PLAIN_PATTERNS:
-        raise errors.AccountNotAllowedError(
-            f"{method} covers all accounts, but the certificate is limited to some accounts: "
-            "issue it with --permissions or --domains to use the call within its scope"
-        )
     if isinstance(request, login_pb2.LookUpNameRequest):
-        _check_lookup(request, accounts)
+        _check_lookup(request, accounts, granted)
     elif hasattr(request, "account_id"):
         accounts.check_request(request)
         _restrict_queue_entries(request)
@@ -218,8 +203,16 @@ def _check(method: str, request: Any, accounts: AccountScope, granted: Permissio
         )
 
 
-def _check_lookup(request: login_pb2.LookUpNameRequest, accounts: AccountScope) -> None:
+def _check_lookup(
+    request: login_pb2.LookUpNameRequest, accounts: AccountScope, granted: Permissions
+) -> None:
     """Allow the lookup of an address in the scope, although its local part may be outside it."""
+    if not (accounts.domains or granted):
+        # Gateways of release 0.6.0 can have such a certificate. They defer mail for a forbidden
+        # name, but would bounce or misfile it if the name appeared to be unused.
+        accounts.check_request(request)
+        accounts.check(request.address or request.account_id)
+        return
     options = request.read_options
     # The failure of such a condition would reveal the account that is named like the local part.
     is_conditional = options.incarnation or options.min_state or options.HasField("principal")

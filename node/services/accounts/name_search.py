@@ -40,10 +40,10 @@ class NameSearchHandler:
             request.shard, request.read_options.require_replica, call
         )
         point = await read_levels.wait_for_level(replica, level, call)
-        kinds, domains, time_slice = set(request.kinds), set[str](), CallTimeSlice()
-        for domain in request.domains:
-            domains.add(ascii_domain(domain))
-            await time_slice.yield_if_expired()
+        kinds = set(request.kinds)
+        time_slice = CallTimeSlice()
+        domains = await _convert_domains(request.domains, time_slice)
+        target_domains = await _convert_domains(request.target_domains, time_slice)
         scope = access.get_scope()
         while True:
             # A snapshot or a split can invalidate the index during each pause.
@@ -73,7 +73,7 @@ class NameSearchHandler:
             values = ranking.values
             totals = ranking.totals
         elif request.HasField("target_user"):
-            holders = index.find_holders(kinds, request.target_user, request.after)
+            holders = index.find_holders(kinds, request.target_user, request.after, target_domains)
             matches = (each for each in holders if each in scope)
         else:
             searches = (each.search(text, request.after) for each in lists)
@@ -155,6 +155,14 @@ class _VisibleNames:
             yield
 
 
+async def _convert_domains(domains: Iterable[str], time_slice: CallTimeSlice) -> set[str]:
+    converted = set()
+    for domain in domains:
+        converted.add(ascii_domain(domain))
+        await time_slice.yield_if_expired()
+    return converted
+
+
 def _select_lists(
     index: ShardNames, kinds: Collection[int], domains: set[str], scope: AccountScope
 ) -> list[SortedNames]:
@@ -183,10 +191,11 @@ def _validate(request: pb.SearchNamesRequest) -> None:
         raise validate.bad_field_error(
             "kinds", "must contain one or more of: USER, TEAM, ALIAS, GROUP"
         )
-    if len(request.domains) > name_search.DOMAINS_MAX:
-        raise validate.bad_field_error(
-            "domains", f"must contain at most {name_search.DOMAINS_MAX} domains"
-        )
+    for field in ("domains", "target_domains"):
+        if len(getattr(request, field)) > name_search.DOMAINS_MAX:
+            raise validate.bad_field_error(
+                field, f"must contain at most {name_search.DOMAINS_MAX} domains"
+            )
     validate.check_size(request.text, "text", name_search.TEXT_MAX_BYTES, minimum=0)
     if "\n" in request.text:
         raise validate.bad_field_error("text", "must not contain a line break")

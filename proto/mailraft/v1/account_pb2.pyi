@@ -571,6 +571,7 @@ class SearchNamesRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     TARGET_USER_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    TARGET_DOMAINS_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     text: _builtins.str
     """Returns only the names that contain this text, in any letter case. An international domain
@@ -603,6 +604,12 @@ class SearchNamesRequest(_message.Message):
     def usage(self) -> Global___UsageQuery:
         """If present, `kinds` may contain only USER and TEAM, and `target_user` must be absent."""
 
+    @_builtins.property
+    def target_domains(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If not empty, `target_user` matches only the targets in these domains, at most 1,000. An empty
+        string stands for the targets without a domain. A node older than 0.7.0 ignores this field.
+        """
+
     def __init__(
         self,
         *,
@@ -615,10 +622,11 @@ class SearchNamesRequest(_message.Message):
         limit: _builtins.int = ...,
         target_user: _builtins.str | None = ...,
         usage: Global___UsageQuery | None = ...,
+        target_domains: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "read_options", b"read_options", "target_user", b"target_user", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "after", b"after", "domains", b"domains", "kinds", b"kinds", "limit", b"limit", "read_options", b"read_options", "shard", b"shard", "target_user", b"target_user", "text", b"text", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_target_user", b"_target_user", "after", b"after", "domains", b"domains", "kinds", b"kinds", "limit", b"limit", "read_options", b"read_options", "shard", b"shard", "target_domains", b"target_domains", "target_user", b"target_user", "text", b"text", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__target_user: _TypeAlias = _typing.Literal["target_user"]  # noqa: Y015
     _WhichOneofArgType__target_user: _TypeAlias = _typing.Literal["_target_user", b"_target_user"]  # noqa: Y015

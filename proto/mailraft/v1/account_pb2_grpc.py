@@ -89,7 +89,7 @@ class AccountServiceServicer:
 
     def ListAccounts(self, request, context):
         """Lists the accounts of all shards. Each account appears once, in an order that is stable but
-        otherwise unspecified. A certificate that is limited to domains gets only their accounts, and a
+        otherwise unspecified. A limited certificate gets only the accounts in its scope, and a
         page may be empty although more follow. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

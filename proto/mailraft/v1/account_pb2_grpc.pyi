@@ -43,7 +43,7 @@ class AccountServiceStub:
     """
     ListAccounts: _grpc.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
-    otherwise unspecified. A certificate that is limited to domains gets only their accounts, and a
+    otherwise unspecified. A limited certificate gets only the accounts in its scope, and a
     page may be empty although more follow. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
     """
     SearchNames: _grpc.UnaryUnaryMultiCallable[_account_pb2.SearchNamesRequest, _account_pb2.SearchNamesResponse]
@@ -77,7 +77,7 @@ class AccountServiceAsyncStub(AccountServiceStub):
     """
     ListAccounts: _aio.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]  # type: ignore[assignment]
     """Lists the accounts of all shards. Each account appears once, in an order that is stable but
-    otherwise unspecified. A certificate that is limited to domains gets only their accounts, and a
+    otherwise unspecified. A limited certificate gets only the accounts in its scope, and a
     page may be empty although more follow. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
     """
     SearchNames: _aio.UnaryUnaryMultiCallable[_account_pb2.SearchNamesRequest, _account_pb2.SearchNamesResponse]  # type: ignore[assignment]
@@ -126,7 +126,7 @@ class AccountServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_account_pb2.ListAccountsResponse, _abc.Awaitable[_account_pb2.ListAccountsResponse]]:
         """Lists the accounts of all shards. Each account appears once, in an order that is stable but
-        otherwise unspecified. A certificate that is limited to domains gets only their accounts, and a
+        otherwise unspecified. A limited certificate gets only the accounts in its scope, and a
         page may be empty although more follow. Errors: BAD_PAGE_TOKEN, SHARD_NOT_FOUND.
         """
 

@@ -210,7 +210,8 @@ class LoginServiceServicer:
         """Returns the account or alias of a name, and its spellings in another letter case or with a
         domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
         certificate that is limited to domains must have `account_id` or `address` in its scope, and
-        all names outside the scope appear to be unused.
+        all names outside the scope appear to be unused. One that has only account patterns must have
+        both in its scope.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -218,7 +219,7 @@ class LoginServiceServicer:
 
     def ListAliases(self, request, context):
         """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
-        limited to domains gets only their aliases, and a page may be empty although more follow.
+        limited gets only the aliases in its scope, and a page may be empty although more follow.
         Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

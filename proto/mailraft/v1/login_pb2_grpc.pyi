@@ -79,11 +79,12 @@ class LoginServiceStub:
     """Returns the account or alias of a name, and its spellings in another letter case or with a
     domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
     certificate that is limited to domains must have `account_id` or `address` in its scope, and
-    all names outside the scope appear to be unused.
+    all names outside the scope appear to be unused. One that has only account patterns must have
+    both in its scope.
     """
     ListAliases: _grpc.UnaryUnaryMultiCallable[_login_pb2.ListAliasesRequest, _login_pb2.ListAliasesResponse]
     """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
-    limited to domains gets only their aliases, and a page may be empty although more follow.
+    limited gets only the aliases in its scope, and a page may be empty although more follow.
     Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
     """
 
@@ -138,11 +139,12 @@ class LoginServiceAsyncStub(LoginServiceStub):
     """Returns the account or alias of a name, and its spellings in another letter case or with a
     domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
     certificate that is limited to domains must have `account_id` or `address` in its scope, and
-    all names outside the scope appear to be unused.
+    all names outside the scope appear to be unused. One that has only account patterns must have
+    both in its scope.
     """
     ListAliases: _aio.UnaryUnaryMultiCallable[_login_pb2.ListAliasesRequest, _login_pb2.ListAliasesResponse]  # type: ignore[assignment]
     """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
-    limited to domains gets only their aliases, and a page may be empty although more follow.
+    limited gets only the aliases in its scope, and a page may be empty although more follow.
     Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
     """
 
@@ -272,7 +274,8 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         """Returns the account or alias of a name, and its spellings in another letter case or with a
         domain. It is no error if the name is unused. The default consistency is LINEARIZABLE. A
         certificate that is limited to domains must have `account_id` or `address` in its scope, and
-        all names outside the scope appear to be unused.
+        all names outside the scope appear to be unused. One that has only account patterns must have
+        both in its scope.
         """
 
     @_abc_1.abstractmethod
@@ -282,7 +285,7 @@ class LoginServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_login_pb2.ListAliasesResponse, _abc.Awaitable[_login_pb2.ListAliasesResponse]]:
         """Lists the aliases of one shard, ordered by the slots of their names. A certificate that is
-        limited to domains gets only their aliases, and a page may be empty although more follow.
+        limited gets only the aliases in its scope, and a page may be empty although more follow.
         Errors: SHARD_NOT_FOUND, BAD_PAGE_TOKEN.
         """
 

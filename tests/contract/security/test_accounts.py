@@ -22,7 +22,7 @@ from mailraft.v1 import account_pb2, batch_pb2, change_pb2, delivery_pb2, error_
 from mailraft.wire import errors
 from mailraft.wire.credentials import Credentials, open_channel
 from mailraft.wire.server.access import TABLE, Role
-from mailraft.wire.server.account_scope import CLOSED_TO_PLAIN_PATTERNS, SCOPED_PATHS
+from mailraft.wire.server.account_scope import SCOPED_PATHS
 from mailraft.wire.server.permissions import SENDING_PATHS
 from two_ports import ServingPorts, methods, probe_rpc, serve_node_and_router
 
@@ -87,9 +87,8 @@ async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -
     for path, method in methods():
         if Role.SERVICE not in TABLE.get(path, ()) or path in PER_ITEM_PATHS:
             continue
-        is_list = method.input_type.name in CLOSED_TO_PLAIN_PATTERNS
-        if path in SENDING_PATHS or (path in SCOPED_PATHS and not is_list):
-            continue  # test_permissions.py covers these.
+        if path in SENDING_PATHS or path in SCOPED_PATHS:
+            continue  # test_permissions.py and test_scoped_lists.py cover these.
         fields = method.input_type.fields_by_name
         if path.startswith(UNRESTRICTED_PREFIXES) and "account_id" not in fields:
             continue
@@ -103,16 +102,7 @@ async def test_every_rpc_denies_other_accounts(ports: ServingPorts, port: str) -
             for each in statuses:
                 assert each.startswith("PERMISSION_DENIED"), (path, account_id, each)
                 assert any(text in each for text in DENIAL_TEXTS), (path, each)
-        all_accounts = "/mailraft.v1.SessionService/" in path or path.endswith(
-            (
-                "/ListAccounts",
-                "/ListAliases",
-                "/ListDueDocuments",
-                "/LookUpName",
-                "/SearchNames",
-                "/WatchShard",
-            )
-        )
+        all_accounts = "/mailraft.v1.SessionService/" in path or path.endswith("/ListDueDocuments")
         if not all_accounts and not path.endswith("/UploadBlob"):
             for each in await collect_statuses(ports, port, path, method.input_type, OWN):
                 assert not each.startswith("PERMISSION_DENIED"), (path, each)
@@ -190,7 +180,7 @@ async def test_batch_checks_each_item(ports: ServingPorts, port: str) -> None:
         else:
             results = zip(request.items, reasons, strict=True)
             denied = [item.WhichOneof("request") for item, each in results if each == NOT_ALLOWED]
-            assert denied == ["look_up_name"]  # It would reveal the names of other accounts.
+            assert denied == []
 
 
 @BOTH_PORTS

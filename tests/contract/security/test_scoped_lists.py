@@ -7,6 +7,8 @@ import pytest
 import pytest_asyncio
 
 from api_site import run_api_site
+from mailraft.accounts.aliases.warnings import load_references
+from mailraft.client import errors
 from mailraft.cluster.ops.certs import authority
 from mailraft.node.services.accounts import scoped_listing
 from mailraft.v1 import account_pb2, account_pb2_grpc, login_pb2, login_pb2_grpc
@@ -30,9 +32,7 @@ async def site(tmp_path_factory):
     async with run_api_site(tmp_path_factory.mktemp("lists")) as running:
         certs = running.certs
         authority.issue(certs, "domain", Role.SERVICE, domains=["example.org"])
-        authority.issue(
-            certs, "pattern", Role.SERVICE, accounts=["*@example.org"], permissions=["read"]
-        )
+        authority.issue(certs, "pattern", Role.SERVICE, accounts=["*@example.org"])
         admin = running.connect()
         for account in OWN + HIDDEN:
             await admin.create_account(account)
@@ -92,7 +92,26 @@ async def test_a_search_counts_only_the_scope(site, name, via):
     assert (found.names, found.usage_totals.unlimited_accounts) == (OWN, 4)
     found = await client.search_names(1, [account_pb2.NAME_KIND_ALIAS], target_user="user0")
     assert found.names == ALIASES
-    assert not (await client.look_up_name("secret", "secret@example.org")).WhichOneof("owner")
+
+
+async def test_a_lookup_reveals_only_the_scope(site, name, via):
+    """With the certificate of an earlier release, a forbidden name never appears to be unused."""
+    client = site.connect(name, via)
+    assert (await client.look_up_name(OWN[0])).account.account_id == OWN[0]
+    lookup = client.look_up_name("secret", "secret@example.org")
+    if name == "domain":
+        assert not (await lookup).WhichOneof("owner")
+    else:
+        with pytest.raises(errors.AccountNotAllowedError):
+            await lookup
+
+
+async def test_a_partial_list_does_not_count_as_a_check(site, name, via):
+    """Hidden aliases lead to the account, so its deletion or rename must come with a warning."""
+    client = site.connect(name, via)
+    for options in ({}, {"deleting": OWN[0]}):
+        _, [warning] = await load_references(client, **options)
+        assert "aliases were not checked" in warning
 
 
 async def test_a_shard_reports_only_the_scope(site, name, via):

@@ -256,8 +256,8 @@ async def test_the_members_of_a_long_alias_share_calls(store):
 
 
 async def test_a_limited_certificate_learns_no_other_names(store):
-    """Such a certificate may not read pointers, and its gateway still finds exact names."""
-    request = login_pb2.LookUpNameRequest(account_id="alice")
+    """Such a certificate may not read other pointers, and its gateway still finds exact names."""
+    request = login_pb2.LookUpNameRequest(account_id="alice", address="alice@example.org")
     with pytest.raises(errors.AccountNotAllowedError) as denied:
         filter_request("LookUpName", request, AccountScope(("alice",)))
     with (

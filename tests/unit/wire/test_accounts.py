@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mailraft.v1 import account_pb2, batch_pb2, cluster_pb2, delivery_pb2
+from mailraft.v1 import account_pb2, batch_pb2, cluster_pb2, delivery_pb2, document_pb2
 from mailraft.wire import errors
 from mailraft.wire.server import account_scope
 from mailraft.wire.server.account_scope import AccountScope
@@ -45,15 +45,15 @@ def test_invalid_pattern_is_rejected(uri: str) -> None:
 
 
 def test_request_without_account_must_be_account_independent() -> None:
-    """A limited certificate may fetch the cluster map, but may not list all accounts."""
+    """A limited certificate may fetch the cluster map, but may not list all due documents."""
     scope = AccountScope(("a",))
     request = cluster_pb2.GetClusterMapRequest()
     path = "/mailraft.v1.ClusterService/GetClusterMap"
     assert account_scope.filter_request(path, request, scope).request is request
     with pytest.raises(errors.AccountNotAllowedError):
         account_scope.filter_request(
-            "/mailraft.v1.AccountService/ListAccounts",
-            account_pb2.ListAccountsRequest(),
+            "/mailraft.v1.DocumentService/ListDueDocuments",
+            document_pb2.ListDueDocumentsRequest(),
             scope,
         )
 

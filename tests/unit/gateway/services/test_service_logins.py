@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from mailraft.accounts import search
@@ -74,7 +76,8 @@ async def test_users_log_in_with_what_they_type(site, admin, connect_service):
         assert (await desk.resolve_user(name)).principal == login.user.principal
     login = await desk.log_in(f"{ANNA}*{BEN}", "master secret")
     assert (login.user.principal.account_id, login.master_account_id) == (ANNA, BEN)
-    assert [each.peer for each in attempts] == ["192.0.2.1", "192.0.2.1", "service/desk1"]
+    stated = "service/desk1 for 192.0.2.1"
+    assert [each.peer for each in attempts] == [stated, stated, "service/desk1"]
     assert "Sent" in {each.name for each in await admin.list_mailboxes(ANNA)}
 
 
@@ -226,3 +229,29 @@ async def test_a_listing_omits_internal_accounts_on_request(site, admin):
     request = account_pb2.ListAccountsRequest(shards=shards, exclude_internal=True)
     response = await account_pb2_grpc.AccountServiceStub(site.open_channel()).ListAccounts(request)
     assert {each.account_id for each in response.accounts} == {ANNA, BEN, CARL}
+
+
+async def test_a_login_reads_no_aliases_of_namesakes(site, admin, monkeypatch):
+    """Only the aliases that lead to the user are read, however their targets are spelled."""
+    context = AdminContext.for_operator(admin)
+    await domains.add_domain(context, "example.org")
+    await domains.add_domain(context, "bücher.example", {"alias_of": "example.org"})
+    targets = ("Anna+x@Example.ORG", "anna", "anna@Bücher.example")
+    own = {f"own{number}@example.org": target for number, target in enumerate(targets)}
+    for alias, target in {**own, "info@example.net": "anna@example.net"}.items():
+        await admin.set_alias(alias, [target])
+    await site.start_gateway()
+    get_alias = AsyncMock(wraps=admin.get_alias)
+    monkeypatch.setattr(type(admin), "get_alias", get_alias)
+    user = await admin.resolve_user(ANNA)
+    assert {"own0@example.org", "own2@example.org"} < {e.email for e in user.sender_addresses}
+    assert {each.args[0] for each in get_alias.await_args_list} == own.keys()
+
+
+async def test_a_failed_login_gets_no_address_banned(site, admin):
+    """The client in the log is never a bare address, which the fail2ban filter would match."""
+    attempts = []
+    await site.start_gateway(audit=attempts.append)
+    for address in ("", "192.0.2.1"):
+        await describe_refusal(admin.log_in(ANNA, "wrong", client_address=address))
+    assert [each.peer for each in attempts] == ["operator/admin", "operator/admin for 192.0.2.1"]
