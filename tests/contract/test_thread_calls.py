@@ -7,6 +7,7 @@ import pytest
 
 from mailraft.client import Client, MailboxRole, NewMessage, errors
 from mailraft.client.ids import request_ids
+from mailraft.node.mailstore.queries import changes
 from mailraft.node.query_index import cache
 from mailraft.node.query_index.table_files import TableFiles
 from mailraft.node.services import base
@@ -341,6 +342,21 @@ def test_a_grantee_learns_only_of_its_own_removed_messages(desk, removal):
         state = page.new_state
         more = page.more
     assert sorted(named) == [desk.inbox, shared.message_id]
+
+
+def test_a_grantee_scans_fewer_changes_per_page(desk, monkeypatch):
+    """Hidden changes count towards that limit too, and the next page continues after them."""
+    monkeypatch.setattr(changes, "TRANSLATED_CHANGES_MAX", 4)
+    desk.grant(desk.inbox)
+    state = desk.query(desk.inbox, desk.bob).state
+    desk.add(desk.done, "a")
+    desk.add(desk.done, "b")
+    shared = desk.add(desk.inbox, "c")
+    first = desk.bob.list_changes(desk.name, state)
+    assert first.more
+    assert not first.changes
+    second = desk.bob.list_changes(desk.name, first.new_state)
+    assert [key for each in second.changes for key in each.created] == [shared.message_id]
 
 
 def test_other_rights_need_a_resynchronization(desk):

@@ -38,6 +38,8 @@ _DESTROYED = record_pb2.CHANGE_KIND_DESTROYED
 # The maximum number of changes, of any kind, that one page scans. It limits the time spent on the
 # event loop.
 SCANNED_CHANGES_MAX = 8_000
+# Translating a change for a delegate reads further rows, and takes about ten times as long.
+TRANSLATED_CHANGES_MAX = 1_000
 # The maximum number of change records that a summary reads. Beyond it, the summary reports that
 # anything may have changed.
 SUMMARY_ROWS_MAX = 200
@@ -106,7 +108,8 @@ class _NetChange:
 class _ChangePage:
     """Collects changes until the page contains the requested number of object ids."""
 
-    def __init__(self, kinds: Collection[ObjectKind] | None, count: int) -> None:
+    def __init__(self, kinds: Collection[ObjectKind] | None, count: int, scanned_max: int) -> None:
+        self._scanned_max = scanned_max
         self._includes_threads = kinds is None or THREAD in kinds
         self._kinds, self._count = kinds, count
         self._net_changes: dict[tuple[ObjectKind, ObjectKey], _NetChange] = {}
@@ -118,7 +121,7 @@ class _ChangePage:
         """Add a change to the page and return True, or return False if the page is full."""
         if change is None:
             self._scanned += 1
-            return self._scanned <= SCANNED_CHANGES_MAX
+            return self._scanned <= self._scanned_max
         key = change.object, change.name or change.number
         is_requested = self._kinds is None or change.object in self._kinds
         thread_changes = _list_thread_changes(change) if self._includes_threads else ()
@@ -126,7 +129,7 @@ class _ChangePage:
         for thread, _ in thread_changes:
             new += thread not in self.threads
         ids = len(self._net_changes) + len(self.threads)
-        if (ids and new and ids + new > self._count) or self._scanned >= SCANNED_CHANGES_MAX:
+        if (ids and new and ids + new > self._count) or self._scanned >= self._scanned_max:
             return False
         self._scanned += 1
         if is_requested:
@@ -219,7 +222,8 @@ def list_changes(
     if the history was trimmed.
     """
     prefix, record = account_key_prefix(account_id), queries.get_account(view, account_id)
-    page = _ChangePage(kinds, count)
+    scanned_max = SCANNED_CHANGES_MAX if translate is None else TRANSLATED_CHANGES_MAX
+    page = _ChangePage(kinds, count, scanned_max)
     position, full = since, False
     for modseq, row in scan_records(view, prefix, since, record.modseq):
         begin = since.position if modseq == since.modseq + 1 else 0
