@@ -217,6 +217,23 @@ def test_a_merge_moves_the_messages_of_a_deleted_mailbox(store):
     assert kinds[record_pb2.OBJECT_KIND_MAILBOX].destroyed == [int(created.mailbox)]
 
 
+def test_an_expunged_message_follows_a_second_merge(store):
+    """The survivor inherits the references, so its records last until the final purge."""
+    for ids in ("a", "b", "cab", *"xxxxx"):
+        store.deliver(ids)
+    store.expunge(3)
+    link = store.deliver("dax")
+    survivor = store.read_threads()[link]
+    assert survivor != 1
+    store.expunge(*sorted(store.read_threads().keys() - {2}))
+    store.wait_days(4)
+    store.expunge(2)
+    store.wait_days(4)
+    store.undelete(2)
+    assert store.read_threads() == {2: survivor}
+    assert store.resolve(1) == store.resolve(2) == survivor
+
+
 def test_a_queued_removal_spares_a_message_that_was_expunged_since(store):
     """The step that removes the records of a thread checks its references again."""
     for ids in ("a", "b", "cab"):
