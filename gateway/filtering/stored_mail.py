@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import Final
 
 from mailraft.accounts.addresses.resolver import LocalRecipient
-from mailraft.client import AsyncClient, Consistency, MessageView, errors, paths
+from mailraft.client import AsyncClient, ChangeCause, Consistency, MessageView, errors, paths
 from mailraft.client.calls import INBOX_ID
 from mailraft.gateway.filtering.dry_run import guess_envelope
 from mailraft.gateway.filtering.evaluation import Evaluation, FilterRecipient, FilterResources
@@ -200,7 +200,9 @@ class StoredMailFilter:
         shared = [each for each in destinations.values() if each.mailbox.shared]
         for each in shared:
             del destinations[each.mailbox.target]
-            await self._copy_to_shared(change, message, each)
+            is_move = not change.errors and not destinations
+            cause = ChangeCause.MOVED if is_move else ChangeCause.COPIED
+            await self._copy_to_shared(change, message, each, cause)
         if kept := destinations.pop(self._source.target, None):
             change.keywords = kept.keywords
         elif not change.errors and not destinations:
@@ -220,7 +222,11 @@ class StoredMailFilter:
                 change.copy_keywords |= {existing[0]: missing[:capacity]} if capacity else {}
 
     async def _copy_to_shared(
-        self, change: MessageChange, message: message_pb2.Message, destination: MailboxDestination
+        self,
+        change: MessageChange,
+        message: message_pb2.Message,
+        destination: MailboxDestination,
+        cause: ChangeCause,
     ) -> None:
         """Make the copy at once, because its outcome decides whether the original may leave."""
         mailbox, keywords = destination
@@ -229,7 +235,7 @@ class StoredMailFilter:
             change.errors.append(mailbox.describe_refusal())
             return
         try:
-            if await self._transfer.ensure_copy(message, mailbox.shared, keywords):
+            if await self._transfer.ensure_copy(message, mailbox.shared, keywords, cause):
                 change.copies.append(destination)
         except MailboxUnavailableError as error:
             change.errors.append(mailbox.describe_refusal(str(error)))

@@ -33,7 +33,11 @@ class StoredMailTransfer:
             index.close()
 
     async def ensure_copy(
-        self, message: Message, mailbox: SharedMailbox, added_keywords: Sequence[str]
+        self,
+        message: Message,
+        mailbox: SharedMailbox,
+        added_keywords: Sequence[str],
+        cause: ChangeCause,
     ) -> bool:
         """Copy a message unless the mailbox has it, and return whether the copy is new.
 
@@ -47,7 +51,7 @@ class StoredMailTransfer:
             if await self._has_copy(message, raw, mailbox):
                 return False
             if not self._dry_run:
-                await self._append(message, raw, mailbox, added_keywords)
+                await self._append(message, raw, mailbox, added_keywords, cause)
         return True
 
     async def _has_copy(self, message: Message, raw: bytes, mailbox: SharedMailbox) -> bool:
@@ -71,7 +75,12 @@ class StoredMailTransfer:
         return False
 
     async def _append(
-        self, message: Message, raw: bytes, mailbox: SharedMailbox, added_keywords: Sequence[str]
+        self,
+        message: Message,
+        raw: bytes,
+        mailbox: SharedMailbox,
+        added_keywords: Sequence[str],
+        cause: ChangeCause,
     ) -> None:
         owner = mailbox.owner
         keywords = flags.select_permitted([*message.keywords, *added_keywords], mailbox.rights)
@@ -90,5 +99,5 @@ class StoredMailTransfer:
             owner.account_id,
             [copy],
             mailbox.mailbox_id,
-            cause=ChangeCause.COPIED,
+            cause=cause,
         )
